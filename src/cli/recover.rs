@@ -15,6 +15,7 @@ use quorate_logging::time;
 use quorate_sys::clock::wall_clock;
 use quorate_tools::admin::Dialogue;
 use quorate_tools::admin::progress::{Unit, reporter};
+use quorate_tools::output::{Failure, FailureKind};
 use quorate_wal::{RealDisk, private};
 use std::path::Path;
 
@@ -36,23 +37,23 @@ pub(crate) fn force_recovery(
     lost: &[u16],
     accepted: bool,
     Dialogue { show, confirm }: Dialogue,
-) -> Result<(), String> {
-    let config = Config::load(file).map_err(|error| error.to_string())?;
+) -> Result<(), Failure> {
+    let config = Config::load(file).map_err(|error| FailureKind::Usage.with(error))?;
     let node = NodeId(id);
     let lost: Vec<NodeId> = lost.iter().copied().map(NodeId).collect();
     let map = maps::read(&config, node).map_err(|error| error.to_string())?;
     let is_member = |node: &NodeId| map.as_ref().is_some_and(|map| map.members.contains_key(node));
     let is_known = |node: &NodeId| config.node(*node).is_some() || is_member(node);
     if let Some(unknown) = lost.iter().chain([&node]).find(|node| !is_known(node)) {
-        return Err(format!("there is no node {unknown} in {}", file.display()));
+        return Err(format!("there is no node {unknown} in {}", file.display()).into());
     }
     if lost.contains(&node) {
-        return Err(format!("node {node} cannot be both the surviving node and a lost node"));
+        return Err(format!("node {node} cannot be both the surviving node and a lost node").into());
     }
     // Check first, because opening a missing data directory would create it.
     let path = config.data_dir(node);
     if !path.join("identity").is_file() {
-        return Err(format!("{} holds no data of node {node}", path.display()));
+        return Err(format!("{} holds no data of node {node}", path.display()).into());
     }
     let mut alone = recovery::plan_new_cluster(
         &config,
@@ -83,7 +84,8 @@ pub(crate) fn force_recovery(
             "this node cannot recover {}: if they have no leader, follow the advice above, or run \
              the command on another node",
             format_partition_count(skipped)
-        )),
+        )
+        .into()),
     }
 }
 

@@ -77,6 +77,9 @@ fn one_url_reaches_all_nodes_and_no_error_prints_its_password() {
         (&["admin", "--url", &bob, "snapshot"], 5, "refused"),
         (&["admin", "--url", &bob, "audit"], 5, "refused"),
         (&["admin", "--url", &ann, "drain", "9"], 1, "failed"),
+        (&["admin", "--url", &ann, "import", "NOPERM WRONGPASS .rdb"], 1, "failed"),
+        (&["admin", "--url", &ann, "compare", &bob], 5, "refused"),
+        (&["admin", "--url", &ann, "compare", "redis://127.0.0.1:1"], 4, "unreachable"),
         (&["admin", &ann, "status"], 2, "usage"),
         (&["status", "--url", &format!("http://:{SECRET}@host")], 2, "usage"),
     ] {
@@ -327,14 +330,10 @@ fn url_does_not_follow_an_advertised_address_into_another_cluster() {
     }
 }
 
-/// The restore has found its cluster, and waits for `yes`. Then another cluster takes the address.
-#[test]
-fn url_does_not_reach_a_cluster_that_takes_over_its_address() {
-    let (mut cluster, dir) = (Cluster::new(1), TempDir::new().unwrap());
-    cluster.start_all();
-    let url = format!("redis://127.0.0.1:{}", cluster.ports(1).client);
-    assert_eq!(run_json(&["admin", "--url", &url, "backup", text(dir.path())]).0, 0);
-    let (program, backup) = (binary().display().to_string(), text(dir.path()));
+/// Runs a restore until it has found its cluster and waits for `yes`. The returned function types
+/// that answer, and returns the exit code and the output.
+fn begin_restore(url: &str, backup: &Path) -> impl FnOnce() -> (Option<i32>, String) + use<> {
+    let (program, backup) = (binary().display().to_string(), text(backup));
     let line = format!("{program} admin --url {url} restore {backup} --force --timeout 2s");
     let mut command = Command::new("script");
     command.args(["-qec", &line, "/dev/null"]).stdin(Stdio::piped()).stdout(Stdio::piped());
@@ -342,13 +341,39 @@ fn url_does_not_reach_a_cluster_that_takes_over_its_address() {
     let (mut input, output) = (child.stdin.take().unwrap(), child.stdout.take().unwrap());
     let (mut restore, mut lines) = (Process::adopt(child), BufReader::new(output).lines());
     assert!(lines.any(|line| line.unwrap().contains("Type yes")));
+    move || {
+        input.write_all(b"yes\n").unwrap();
+        let shown = String::from_iter(lines.map(Result::unwrap));
+        (restore.wait().code(), shown)
+    }
+}
+
+#[test]
+fn losing_all_nodes_during_a_command_exits_as_unreachable() {
+    let (mut cluster, dir) = (Cluster::new(1), TempDir::new().unwrap());
+    cluster.start_all();
+    let url = format!("redis://127.0.0.1:{}", cluster.ports(1).client);
+    assert_eq!(run_json(&["admin", "--url", &url, "backup", text(dir.path())]).0, 0);
+    let finish_restore = begin_restore(&url, dir.path());
+    cluster.kill(1);
+    let (code, shown) = finish_restore();
+    assert_eq!(code, Some(4), "{shown}");
+}
+
+/// The restore has found its cluster, and waits for `yes`. Then another cluster takes the address.
+#[test]
+fn url_does_not_reach_a_cluster_that_takes_over_its_address() {
+    let (mut cluster, dir) = (Cluster::new(1), TempDir::new().unwrap());
+    cluster.start_all();
+    let url = format!("redis://127.0.0.1:{}", cluster.ports(1).client);
+    assert_eq!(run_json(&["admin", "--url", &url, "backup", text(dir.path())]).0, 0);
+    let finish_restore = begin_restore(&url, dir.path());
 
     cluster.kill(1);
     fs::remove_dir_all(cluster.data(1)).unwrap();
     cluster.start_all();
     assert_eq!(cluster.connect(1).call("SET foreign 1"), "OK");
-    input.write_all(b"yes\n").unwrap();
-    let shown = String::from_iter(lines.map(Result::unwrap));
-    assert!(!restore.wait().success() && shown.contains("not a member"), "{shown}");
+    let (code, shown) = finish_restore();
+    assert!(code == Some(1) && shown.contains("not a member"), "{shown}");
     assert_eq!(cluster.connect(1).call("EXISTS foreign"), "1");
 }

@@ -276,15 +276,15 @@ pub fn command() -> clap::Command {
 /// The implementation of `admin recover`. It needs the node's own recovery code, so the binary
 /// supplies it. It passes its report to `show`, and asks through `confirm` before any change.
 pub type Recover =
-    fn(config: &Path, node: u16, lost: &[u16], accept_loss: bool, Dialogue) -> Result<(), String>;
+    fn(config: &Path, node: u16, lost: &[u16], accept_loss: bool, Dialogue) -> Result<(), Failure>;
 
 /// The functions through which [`Recover`] talks to the operator.
 #[derive(Clone, Copy, Debug)]
 pub struct Dialogue {
     /// Prints a part of the result.
-    pub show: fn(&str) -> Result<(), String>,
+    pub show: fn(&str) -> Result<(), Failure>,
     /// Fails unless the operator agrees to the described loss.
-    pub confirm: fn(&str) -> Result<(), String>,
+    pub confirm: fn(&str) -> Result<(), Failure>,
 }
 
 /// Runs the selected subcommand and returns the exit code.
@@ -299,11 +299,11 @@ pub fn run(matches: &ArgMatches, recover: Recover) -> ExitCode {
 
 fn serve(admin: &Admin, recover: Recover) -> Result<(), Failure> {
     let cluster = || admin.cluster();
-    let done = match &admin.verb {
-        AdminCommand::Status { verify: true, .. } => return verify::compare(cluster()?),
-        AdminCommand::Divergence(options) => return divergence::run(cluster()?, options),
-        AdminCommand::Status { partitions, .. } => return status::status(cluster()?, *partitions),
-        AdminCommand::Audit(options) => return audit::run(cluster, options),
+    match &admin.verb {
+        AdminCommand::Status { verify: true, .. } => verify::compare(cluster()?),
+        AdminCommand::Divergence(options) => divergence::run(cluster()?, options),
+        AdminCommand::Status { partitions, .. } => status::status(cluster()?, *partitions),
+        AdminCommand::Audit(options) => audit::run(cluster, options),
         AdminCommand::TransferLeader { partition, node } => {
             transfer(&cluster()?, *partition, *node)
         }
@@ -331,14 +331,13 @@ fn serve(admin: &Admin, recover: Recover) -> Result<(), Failure> {
         }
         AdminCommand::VerifyBackup { location, choice } => restore::verify(location, choice),
         AdminCommand::History { location, count } => location.open()?.show_history(*count),
-        AdminCommand::Compare(options) => return compare::run(&cluster()?, options),
+        AdminCommand::Compare(options) => compare::run(&cluster()?, options),
         AdminCommand::Restore(args) => args.verify()?.restore(&cluster()?, args),
         AdminCommand::Promote(args) => roles::promote(cluster()?, args, admin.config.as_deref()),
         AdminCommand::Demote(args) => roles::demote(cluster()?, args),
-        AdminCommand::Import(import) => return import.run(cluster()),
+        AdminCommand::Import(import) => import.run(cluster()),
         AdminCommand::Copy(args) => copy::run(&cluster()?, args),
-    };
-    Ok(done?)
+    }
 }
 
 /// A node's address, the credentials for connecting to it, and its most recent status.
@@ -362,7 +361,7 @@ impl Node {
         self.status.iter().flat_map(|status| &status.own.replicas)
     }
 
-    fn link(&self) -> Result<Link, String> {
+    fn link(&self) -> Result<Link, Failure> {
         self.open(Link::new(self.host.clone(), self.client, self.dialler.clone()))
     }
 
@@ -389,12 +388,12 @@ impl Cluster {
 
     /// Sends a command to each node that has returned a status, and returns each node's ID with its
     /// integer reply. Stops at the first connection error or other reply.
-    fn call_all(&self, args: &[&str]) -> Result<Vec<(u16, i64)>, String> {
+    fn call_all(&self, args: &[&str]) -> Result<Vec<(u16, i64)>, Failure> {
         let mut replies = Vec::new();
         for node in self.nodes.iter().filter(|node| node.status.is_some()) {
             match call(&mut node.link()?, args)? {
                 Value::Int(number) => replies.push((node.id, number)),
-                other => return Err(format!("node {}: {}", node.id, unexpected_reply(&other))),
+                other => return Err(unexpected_reply(&other).about(format!("node {}", node.id,))),
             }
         }
         Ok(replies)
@@ -411,9 +410,11 @@ impl Cluster {
     }
 
     /// Returns a node that has responded.
-    fn responding(&self, id: u16) -> Result<&Node, String> {
+    fn responding(&self, id: u16) -> Result<&Node, Failure> {
         let node = self.nodes.iter().find(|node| node.id == id && node.status.is_some());
-        node.ok_or_else(|| format!("node {id} is unreachable, or not a member"))
+        let is_member = self.nodes.iter().any(|node| node.id == id);
+        let kind = if is_member { FailureKind::Unreachable } else { FailureKind::Failed };
+        node.ok_or_else(|| kind.with(format!("node {id} is unreachable, or not a member")))
     }
 
     /// Returns the leader of a partition: the node that claims leadership in the highest term.
@@ -426,9 +427,9 @@ impl Cluster {
 }
 
 /// Sends one command and returns its reply.
-fn call(link: &mut Link, args: &[&str]) -> Result<Value, String> {
+fn call(link: &mut Link, args: &[&str]) -> Result<Value, Failure> {
     let args: Vec<Vec<u8>> = args.iter().map(|arg| arg.as_bytes().to_vec()).collect();
-    link.send(&args).and_then(|()| link.receive()).map_err(|error| error.to_string())
+    link.send(&args).and_then(|()| link.receive()).map_err(Failure::from)
 }
 
 /// Returns the first 100 bytes of a key as text, for use in messages.
@@ -437,44 +438,47 @@ fn show_key(key: &[u8]) -> String {
     String::from_utf8_lossy(&key[..key.len().min(SHOWN_MAX)]).into_owned()
 }
 
-fn unexpected_reply(value: &Value) -> String {
+fn unexpected_reply(value: &Value) -> Failure {
     match value {
-        Value::Error(error) | Value::Simple(error) => error.clone(),
+        Value::Error(error) => Failure::from_reply(error),
+        Value::Simple(text) => text.as_str().into(),
         _ => "unexpected reply type".into(),
     }
 }
 
 /// Checks that a node can lead a partition, so that an impossible transfer fails immediately.
-fn check_transfer(cluster: &Cluster, partition: u32, node: u16) -> Result<(), String> {
+fn check_transfer(cluster: &Cluster, partition: u32, node: u16) -> Result<(), Failure> {
     let ids = |ids: &mut dyn Iterator<Item = u64>| -> String {
         ids.map(|id| id.to_string()).collect::<Vec<_>>().join(", ")
     };
     let Some(named) = cluster.nodes.iter().find(|one| one.id == node) else {
         let known = ids(&mut cluster.nodes.iter().map(|one| one.id.into()));
-        return Err(format!("unknown node {node}: the nodes are {known}"));
+        return Err(format!("unknown node {node}: the nodes are {known}").into());
     };
     let holders = |id: u64| cluster.nodes.iter().filter(move |one| held(one).any(|one| one == id));
     let partition = u64::from(partition);
     if holders(partition).next().is_none() {
         let last = cluster.nodes.iter().flat_map(held).max().unwrap_or_default();
         return Err(match partition > last {
-            true => format!("unknown partition {partition}: the highest is {last}"),
-            false => format!("no reachable node has a replica of partition {partition}"),
+            true => format!("unknown partition {partition}: the highest is {last}").into(),
+            false => format!("no reachable node has a replica of partition {partition}").into(),
         });
     }
     if cluster.compared().get(&(partition as u32)).is_some_and(|one| one.divergence().is_some()) {
         return Err(format!(
             "the replicas of partition {partition} differ, so its leader stays: see `admin divergence`"
-        ));
+        ).into());
     }
     if named.status.is_none() {
-        return Err(format!("node {node} is unreachable: choose another node"));
+        return Err(FailureKind::Unreachable
+            .with(format!("node {node} is unreachable: choose another node")));
     }
     if !holders(partition).any(|one| one.id == node) {
         let holders = ids(&mut holders(partition).map(|one| one.id.into()));
         return Err(format!(
             "node {node} has no replica of partition {partition}: the nodes with one are {holders}"
-        ));
+        )
+        .into());
     }
     Ok(())
 }
@@ -484,14 +488,14 @@ fn held(node: &Node) -> impl Iterator<Item = u64> {
     node.replicas().map(|one| one.id.into())
 }
 
-fn transfer(cluster: &Cluster, partition: u32, node: u16) -> Result<(), String> {
+fn transfer(cluster: &Cluster, partition: u32, node: u16) -> Result<(), Failure> {
     check_transfer(cluster, partition, node)?;
     let before = cluster.leader(partition);
     let args = ["CLUSTER", "TRANSFER", &partition.to_string(), &node.to_string()];
     // Every node must learn the preferred leader, although only the current leader transfers.
     cluster.call_all(&args)?;
     let Some(new) = cluster.nodes.iter().find(|one| one.id == node) else {
-        return Err(format!("unknown node {node}"));
+        return Err(format!("unknown node {node}").into());
     };
     let mut after = Cluster { name: cluster.name.clone(), nodes: vec![new.clone()], connect: None };
     for _ in 0..TRANSFER_POLLS_MAX {
@@ -506,10 +510,10 @@ fn transfer(cluster: &Cluster, partition: u32, node: u16) -> Result<(), String> 
         }
         blocking::sleep(TRANSFER_POLL_INTERVAL);
     }
-    Err(format!("node {node} does not lead partition {partition} yet: check `admin status`"))
+    Err(format!("node {node} does not lead partition {partition} yet: check `admin status`").into())
 }
 
-fn snapshot(cluster: &Cluster) -> Result<(), String> {
+fn snapshot(cluster: &Cluster) -> Result<(), Failure> {
     let (counts, mut lines) = (cluster.call_all(&["CLUSTER", "SNAPSHOT"])?, Vec::new());
     let entry = |(node, count): &(u16, i64)| serde_json::json!({ "id": node, "partitions": count });
     set_field("nodes", Vec::from_iter(counts.iter().map(entry)));

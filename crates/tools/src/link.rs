@@ -1,7 +1,8 @@
 //! A blocking RESP connection that sends requests and reads one complete reply at a time.
 
+use crate::output::{Failure, FailureKind};
 use quorate_resp::{ReplyError, ReplyReader, Value, encode_request};
-use quorate_transport::dial::{Channel, Dialler};
+use quorate_transport::dial::{Channel, Dialler, Rejection};
 use quorate_transport::socket::blocking::TcpStream;
 use std::fmt;
 use std::io::{self, Read, Write};
@@ -38,6 +39,28 @@ impl fmt::Display for LinkError {
             },
             LinkError::Protocol(error) => write!(f, "Error: Protocol error, {error}"),
         }
+    }
+}
+
+impl LinkError {
+    /// Returns the rejection of the login or of TLS that has caused this error, if any.
+    pub(crate) fn rejection(&self) -> Option<&Rejection> {
+        match self {
+            LinkError::Connect(_, error) | LinkError::Broken(error) => Rejection::of(error),
+            LinkError::Closed | LinkError::Protocol(_) => None,
+        }
+    }
+}
+
+impl From<LinkError> for Failure {
+    fn from(error: LinkError) -> Failure {
+        let kind = match error.rejection() {
+            Some(Rejection::Login(reply)) => Failure::from_reply(reply).kind,
+            Some(Rejection::Tls(_)) => FailureKind::Refused,
+            None if matches!(error, LinkError::Protocol(_)) => FailureKind::Failed,
+            None => FailureKind::Unreachable,
+        };
+        kind.with(error)
     }
 }
 

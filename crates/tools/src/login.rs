@@ -179,7 +179,7 @@ impl Login {
 
 /// Returns whether an error for `CLUSTER STATUS` comes from a server that lacks the command.
 pub(crate) fn is_from_another_server(error: &str) -> bool {
-    error.contains("unknown") || error.contains("cluster support")
+    error.starts_with("ERR ") && (error.contains("unknown") || error.contains("cluster support"))
 }
 
 /// Reads a password from the terminal, without showing it.

@@ -7,7 +7,9 @@
 
 use crate::url::redact;
 use indicatif::MultiProgress;
+use quorate_archive::error::ArchiveError;
 use quorate_base::error::Error;
+use quorate_transport::dial::TLS_REQUIRED;
 use std::io::{self, Write};
 use std::process::ExitCode;
 use std::sync::OnceLock;
@@ -24,7 +26,7 @@ pub enum FailureKind {
     Usage = 2,
     /// The cluster responds, but is not healthy.
     Degraded = 3,
-    /// No node responds.
+    /// A node or another server that the command needs does not respond.
     Unreachable = 4,
     /// The login, a permission or a certificate was refused.
     Refused = 5,
@@ -40,6 +42,9 @@ impl FailureKind {
 }
 
 /// A tool's failure.
+///
+/// Its kind is chosen where the failure arises, and never from the message, which may quote keys and
+/// file names. The type lacks `Display`, because formatting it into a new message would lose the kind.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Failure {
     /// The reason, for scripts.
@@ -49,6 +54,20 @@ pub struct Failure {
 }
 
 impl Failure {
+    /// Classifies a server's error reply by its code, which is the first word.
+    pub(crate) fn from_reply(error: &str) -> Failure {
+        let code = error.split(' ').next().unwrap_or_default();
+        match ["NOAUTH", "NOPERM", "WRONGPASS"].contains(&code) || error == TLS_REQUIRED {
+            true => FailureKind::Refused.with(error),
+            false => FailureKind::Failed.with(error),
+        }
+    }
+
+    /// Returns this failure with `subject` and a colon before its message.
+    pub(crate) fn about(self, subject: impl std::fmt::Display) -> Failure {
+        self.reword(|message| format!("{subject}: {message}"))
+    }
+
     /// Returns the `error` field of a tool's JSON.
     pub fn json(&self) -> serde_json::Value {
         let kind = format!("{:?}", self.kind).to_lowercase();
@@ -62,15 +81,40 @@ impl Failure {
     }
 }
 
-/// A command's message quotes the server's error, whose code shows a refusal.
+/// A plain message has no particular kind, whatever it quotes.
 impl From<String> for Failure {
     fn from(message: String) -> Failure {
-        let is_refusal =
-            ["NOAUTH ", "NOPERM ", "WRONGPASS "].iter().any(|code| message.contains(code));
-        Failure {
-            kind: if is_refusal { FailureKind::Refused } else { FailureKind::Failed },
-            message,
-        }
+        Failure { kind: FailureKind::Failed, message }
+    }
+}
+
+impl From<&str> for Failure {
+    fn from(message: &str) -> Failure {
+        FailureKind::Failed.with(message)
+    }
+}
+
+impl From<ArchiveError> for Failure {
+    fn from(error: ArchiveError) -> Failure {
+        FailureKind::Failed.with(error)
+    }
+}
+
+/// A way to add context or advice to a failure, which keeps its kind.
+pub(crate) trait Reword {
+    /// Replaces the message of the failure with the result of `change`.
+    fn reword(self, change: impl FnOnce(String) -> String) -> Self;
+}
+
+impl Reword for Failure {
+    fn reword(self, change: impl FnOnce(String) -> String) -> Failure {
+        Failure { kind: self.kind, message: change(self.message) }
+    }
+}
+
+impl<T> Reword for Result<T, Failure> {
+    fn reword(self, change: impl FnOnce(String) -> String) -> Self {
+        self.map_err(|failure| failure.reword(change))
     }
 }
 

@@ -11,6 +11,46 @@ use std::time::Duration;
 /// The maximum length of the reply to `AUTH`, in bytes.
 const REPLY_BYTES_MAX: usize = 1024;
 
+/// The error reply of a TLS port to a client that speaks plaintext.
+pub const TLS_REQUIRED: &str = "ERR this port requires TLS";
+
+/// The cause of an [`io::Error`] if the server responds, but the two sides do not accept each other.
+#[derive(Debug)]
+pub enum Rejection {
+    /// The server's reply to `AUTH`.
+    Login(String),
+    /// A certificate is not accepted, or the server does not speak TLS.
+    Tls(rustls::Error),
+}
+
+impl Rejection {
+    /// Returns the rejection that has caused `error`, if any.
+    pub fn of(error: &io::Error) -> Option<&Rejection> {
+        error.get_ref()?.downcast_ref()
+    }
+
+    /// Returns whether no trusted authority has signed the server's certificate.
+    pub fn is_untrusted(&self) -> bool {
+        // The signature is bad if another authority of the same name is trusted.
+        use rustls::CertificateError::{BadSignature, UnknownIssuer};
+        matches!(
+            self,
+            Rejection::Tls(rustls::Error::InvalidCertificate(UnknownIssuer | BadSignature))
+        )
+    }
+}
+
+impl fmt::Display for Rejection {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Rejection::Login(reply) => f.write_str(reply),
+            Rejection::Tls(error) => write!(f, "TLS: {error}"),
+        }
+    }
+}
+
+impl std::error::Error for Rejection {}
+
 /// A tool's connection settings.
 #[derive(Clone, Default)]
 pub struct Dialler {
@@ -49,7 +89,10 @@ impl Dialler {
                 io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut => {
                     io::Error::new(io::ErrorKind::TimedOut, "the TLS handshake has timed out")
                 }
-                _ => io::Error::other(format!("TLS: {error}")),
+                _ => match error.downcast() {
+                    Ok(error) => io::Error::other(Rejection::Tls(error)),
+                    Err(error) => io::Error::other(format!("TLS: {error}")),
+                },
             })?;
         }
         Ok(Channel { socket, tls })
@@ -58,7 +101,7 @@ impl Dialler {
     /// Connects to a Redis protocol port, and sends `AUTH` if a login is configured.
     ///
     /// # Errors
-    /// [`io::ErrorKind::PermissionDenied`], with the server's message, if the login is rejected.
+    /// A [`Rejection`] with the server's message, if the login is rejected.
     pub fn log_in(
         &self,
         host: &str,
@@ -80,10 +123,9 @@ impl Dialler {
         }
         match String::from_utf8_lossy(&answer).trim_end() {
             "+OK" => Ok(channel),
-            refusal => Err(io::Error::new(
-                io::ErrorKind::PermissionDenied,
-                refusal.trim_start_matches('-'),
-            )),
+            refusal => {
+                Err(io::Error::other(Rejection::Login(refusal.trim_start_matches('-').into())))
+            }
         }
     }
 }
@@ -116,7 +158,7 @@ impl<S: Read> Read for Channel<S> {
             if tls.read_tls(&mut self.socket)? == 0 {
                 return Ok(0);
             }
-            tls.process_new_packets().map_err(|error| io::Error::other(format!("TLS: {error}")))?;
+            tls.process_new_packets().map_err(|error| io::Error::other(Rejection::Tls(error)))?;
         }
         tls.reader().read(buffer)
     }

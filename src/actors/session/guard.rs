@@ -17,6 +17,7 @@ use quorate_commands::transaction::Queue;
 use quorate_commands::{CommandError, gate};
 use quorate_config::Encryption;
 use quorate_resp::Limits;
+use quorate_transport::dial::TLS_REQUIRED;
 use quorate_transport::stream::Stream;
 use quorate_transport::tls::begins_handshake;
 use std::future::poll_fn;
@@ -123,7 +124,7 @@ pub(super) async fn receive(
             true => Box::pin(tls.accept(socket)).await,
             false if encryption == Encryption::Optional => Ok(Stream::Plain(socket)),
             false => {
-                reject(socket, b"-ERR this port requires TLS\r\n");
+                reject(socket, format!("-{TLS_REQUIRED}\r\n").as_bytes());
                 Err(io::Error::other("client did not use TLS"))
             }
         }

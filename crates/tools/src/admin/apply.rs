@@ -8,6 +8,7 @@ use super::dialogue::confirm;
 use super::membership::remaining_moves;
 use super::{Cluster, call, partitions, settings, show, unexpected_reply};
 use crate::link::Link;
+use crate::output::{Failure, FailureKind, Reword};
 use indicatif::HumanBytes;
 use quorate_base::class::Class;
 use quorate_base::ids::{TableIndex, TableSet};
@@ -52,7 +53,7 @@ pub(super) fn run(
     mut cluster: Cluster,
     config: &Config,
     options: &ApplyOptions,
-) -> Result<(), String> {
+) -> Result<(), Failure> {
     if !options.dry_run {
         await_earlier_change(&mut cluster)?;
     }
@@ -70,7 +71,8 @@ pub(super) fn run(
         return Err(format!(
             "the file does not change table {table}: remove `--drop {table}`, and use FLUSHDB to \
              delete its keys"
-        ));
+        )
+        .into());
     }
     lines.extend(dropped.iter().map(|table| format!("delete all keys of table {table}")));
     lines.extend(describe_tables(&map.schema, &next));
@@ -104,7 +106,8 @@ pub(super) fn run(
         return Err(format!(
             "nothing was changed: add {} to the file, or pass --force to decommission",
             numbered("node", missing.clone())
-        ));
+        )
+        .into());
     }
     let mut resized = map.schema.clone();
     resized.set_replicas(|range| replicas(&next, range));
@@ -143,7 +146,7 @@ pub(super) fn run(
         claim.guard(&cluster, || delete_keys(&mut link, *table))?;
     }
     if !change.is_empty() {
-        change_tables(&mut cluster, &mut claim, &change).map_err(|problem| match dropped[..] {
+        change_tables(&mut cluster, &mut claim, &change).reword(|problem| match dropped[..] {
             [] => problem,
             _ => format!("the keys were deleted, but {problem}"),
         })?;
@@ -170,7 +173,7 @@ impl Claim {
     }
 
     /// Sends edits that apply only while the claim holds, and returns the resulting map.
-    fn edit(&mut self, cluster: &Cluster, edits: &[MapEdit]) -> Result<ClusterMap, String> {
+    fn edit(&mut self, cluster: &Cluster, edits: &[MapEdit]) -> Result<ClusterMap, Failure> {
         // `RandomState` is randomly seeded.
         let claim = MapEdit::Claim { previous: self.token, token: RandomState::new().hash_one(()) };
         let claim = self.is_supported.then_some(claim);
@@ -184,8 +187,8 @@ impl Claim {
     fn guard(
         &mut self,
         cluster: &Cluster,
-        step: impl FnOnce() -> Result<(), String>,
-    ) -> Result<(), String> {
+        step: impl FnOnce() -> Result<(), Failure>,
+    ) -> Result<(), Failure> {
         if !self.is_supported {
             return step();
         }
@@ -196,7 +199,7 @@ impl Claim {
 }
 
 /// Waits until the statuses show the latest map, and its schema is no longer about to change.
-fn await_earlier_change(cluster: &mut Cluster) -> Result<(), String> {
+fn await_earlier_change(cluster: &mut Cluster) -> Result<(), Failure> {
     // A cluster without a durable table refuses even this request, but its map cannot change.
     let Ok(latest) = cluster.edit(&[], true) else { return Ok(()) };
     cluster.wait(latest.revision, |_, map| {
@@ -206,7 +209,7 @@ fn await_earlier_change(cluster: &mut Cluster) -> Result<(), String> {
 
 /// Returns the latest map. Until the map defines the tables, each node reports the tables in its
 /// file, so this prefers a node whose tables differ from `config`.
-fn map_to_compare(cluster: &Cluster, config: &Config) -> Result<ClusterMap, String> {
+fn map_to_compare(cluster: &Cluster, config: &Config) -> Result<ClusterMap, Failure> {
     let latest = cluster.required_map()?;
     let statuses = cluster.statuses();
     let mut maps =
@@ -223,11 +226,11 @@ fn change_tables(
     cluster: &mut Cluster,
     claim: &mut Claim,
     change: &[MapEdit],
-) -> Result<(), String> {
+) -> Result<(), Failure> {
     let revision = claim.edit(cluster, change)?.revision;
     cluster.wait(revision, |_, map| match &map.table_failure {
         _ if map.claim != claim.token => Err(edit::OUTDATED.into()),
-        Some(reason) => Err(format!("the tables were not changed: {reason}")),
+        Some(reason) => Err(format!("the tables were not changed: {reason}").into()),
         None => Ok(map.table_change.is_none()),
     })
 }
@@ -258,7 +261,7 @@ fn check_fixed_settings(
     cluster: &Cluster,
     config: &Config,
     map: &ClusterMap,
-) -> Result<(), String> {
+) -> Result<(), Failure> {
     let running = cluster.statuses().next().map_or(&[][..], |status| &status.shared_settings);
     // A cluster without a durable table stores no map, so its tables cannot change either.
     let has_log = map.schema.classes().any(|(_, class)| class.is_logged());
@@ -271,7 +274,7 @@ fn check_fixed_settings(
             return Err(format!(
                 "{field} cannot change from {old} to {value} while the cluster serves: stop all nodes, \
                  and start them with this file"
-            ));
+            ).into());
         }
     }
     Ok(())
@@ -284,7 +287,7 @@ fn plan_tables(
     schema: &Schema,
     config: &Config,
     options: &ApplyOptions,
-) -> Result<Schema, String> {
+) -> Result<Schema, Failure> {
     let wanted: Vec<_> = config.tables().iter().map(|table| table.definition()).collect();
     let mut schema = schema.clone();
     (schema.eviction, schema.partitions) = (config.schema().eviction, config.schema().partitions);
@@ -298,7 +301,7 @@ fn plan_tables(
             occupied.insert(table);
         }
     }
-    schema.changed(&wanted, occupied).map_err(|conflict| match conflict {
+    let changed = schema.changed(&wanted, occupied).map_err(|conflict| match conflict {
         SchemaConflict::NeedsOtherClass(table) if table.index() == 0 => format!(
             "table 0 can change only its replicas, and between `sync` and `interval`: use another \
              table, or {RESTORE}"
@@ -312,7 +315,8 @@ fn plan_tables(
              replicas and durability: change both, copy the keys to a new table, or pass \
              `--drop {other}` to delete them"
         ),
-    })
+    });
+    Ok(changed?)
 }
 
 /// Describes the changes of the tables, with one line for all tables that change alike.
@@ -374,7 +378,7 @@ fn policy_name(options: &TableOptions) -> &'static str {
 
 /// Refuses to change a table while `CONFIG SET` overrides its policy or budget with another value.
 /// A lower budget from the file could otherwise meet a policy that evicts.
-fn check_overrides(link: &mut Link, old: &Schema, new: &Schema) -> Result<(), String> {
+fn check_overrides(link: &mut Link, old: &Schema, new: &Schema) -> Result<(), Failure> {
     let mut wanted = Vec::new();
     let mut is_default_used = old.eviction != new.eviction;
     for table in TableIndex::all() {
@@ -396,17 +400,17 @@ fn check_overrides(link: &mut Link, old: &Schema, new: &Schema) -> Result<(), St
             return Err(format!(
                 "nothing was changed: CONFIG SET has stored {name} '{stored}', which would override \
                  '{value}' from the file; correct the file, or run CONFIG RESET {name}"
-            ));
+            ).into());
         }
     }
     Ok(())
 }
 
 /// Deletes all keys of a table. `FLUSHDB` is not available for an eventual table.
-pub(super) fn delete_keys(link: &mut Link, table: TableIndex) -> Result<(), String> {
+pub(super) fn delete_keys(link: &mut Link, table: TableIndex) -> Result<(), Failure> {
     expect_success(link, &["SELECT", &table.to_string()])?;
     match expect_success(link, &["FLUSHDB"]) {
-        Err(error) if !error.contains("NOPERM") => {}
+        Err(error) if error.kind != FailureKind::Refused => {}
         flushed => return flushed.map(drop),
     }
     let mut cursor = "0".to_owned();
@@ -418,12 +422,12 @@ pub(super) fn delete_keys(link: &mut Link, table: TableIndex) -> Result<(), Stri
         };
         for key in keys {
             let Value::Bulk(key) = key else { return Err(unexpected_reply(&reply)) };
-            link.send(&[b"DEL".into(), key.clone()]).map_err(|error| error.to_string())?;
+            link.send(&[b"DEL".into(), key.clone()])?;
         }
         for _ in keys {
             let reply = link.receive();
-            if let error @ Value::Error(_) = reply.map_err(|error| error.to_string())? {
-                return Err(format!("DEL: {}", unexpected_reply(&error)));
+            if let error @ Value::Error(_) = reply? {
+                return Err(unexpected_reply(&error).about("DEL"));
             }
         }
         cursor = String::from_utf8_lossy(next).into_owned();
@@ -433,9 +437,9 @@ pub(super) fn delete_keys(link: &mut Link, table: TableIndex) -> Result<(), Stri
     }
 }
 
-pub(super) fn expect_success(link: &mut Link, args: &[&str]) -> Result<Value, String> {
+pub(super) fn expect_success(link: &mut Link, args: &[&str]) -> Result<Value, Failure> {
     match call(link, args)? {
-        error @ Value::Error(_) => Err(format!("{}: {}", args.join(" "), unexpected_reply(&error))),
+        error @ Value::Error(_) => Err(unexpected_reply(&error).about(args.join(" "))),
         reply => Ok(reply),
     }
 }

@@ -3,7 +3,7 @@
 
 use super::progress::{Unit, reporter};
 use super::{set_field, show};
-use crate::output;
+use crate::output::{self, Failure};
 use clap::Args;
 use quorate_archive::archive::Archive;
 use quorate_archive::codec::ArchiveKey;
@@ -110,12 +110,12 @@ impl MomentChoice {
 }
 
 impl Location {
-    pub(super) fn key(&self) -> Result<Option<ArchiveKey>, String> {
+    pub(super) fn key(&self) -> Result<Option<ArchiveKey>, Failure> {
         let Some(file) = self.key_file.clone() else { return Ok(None) };
         Ok(Some(ArchiveKey::new(&Secret::File(file).read().map_err(|error| error.to_string())?)?))
     }
 
-    pub(super) fn open(&self) -> Result<OpenArchive, String> {
+    pub(super) fn open(&self) -> Result<OpenArchive, Failure> {
         let runtime = runtime()?;
         let archive = runtime.block_on(Archive::open(store::open(&self.url)?, self.key()?))?;
         Ok(OpenArchive { runtime, archive })
@@ -148,7 +148,7 @@ pub(super) struct OpenArchive {
 
 impl OpenArchive {
     /// Prints the restorable range, and the newest `count` landmarks and gaps.
-    pub(super) fn show_history(&self, count: usize) -> Result<(), String> {
+    pub(super) fn show_history(&self, count: usize) -> Result<(), Failure> {
         let (mut lines, mut entries) = (Vec::new(), Vec::new());
         let (oldest, newest, loss) = self.run(async {
             let history = History::read(&self.archive).await?;
@@ -205,7 +205,7 @@ impl OpenArchive {
     }
 
     /// Returns the time and the eventual tables of the newest cut.
-    pub(super) fn eventual_tables(&self) -> Result<(Millis, TableSet), String> {
+    pub(super) fn eventual_tables(&self) -> Result<(Millis, TableSet), Failure> {
         let Moment { time, manifest, .. } =
             self.run(async { History::read(&self.archive).await?.newest().await })?;
         Ok((
@@ -222,7 +222,7 @@ impl OpenArchive {
 
     /// Checks all retained objects. An error names the lost ones, and the last time that needs none
     /// of them.
-    pub(super) fn check_objects(&self) -> Result<(), String> {
+    pub(super) fn check_objects(&self) -> Result<(), Failure> {
         let Findings { losses, last_restorable } = self.runtime.block_on(async {
             verify(&History::read(&self.archive).await?, &mut reporter("checking", Unit::Objects))
                 .await
@@ -238,7 +238,7 @@ impl OpenArchive {
         parts.push(last_restorable.map_or("no time is restorable".into(), |last| {
             format!("the last restorable time is {}", time::format(last))
         }));
-        Err(parts.join("; "))
+        Err(parts.join("; ").into())
     }
 
     /// Rebuilds the chosen moment. `select` returns the wanted tables, given the archived ones.
@@ -246,7 +246,7 @@ impl OpenArchive {
         self,
         choice: &MomentChoice,
         select: impl FnOnce(TableSet) -> TableSet,
-    ) -> Result<Rebuilt, String> {
+    ) -> Result<Rebuilt, Failure> {
         let moment = self.run(async { choice.find(&History::read(&self.archive).await?).await })?;
         let (wanted, at) = (select(moment.archived), time::format(moment.time));
         if let Some(table) = wanted.iter().find(|table| !moment.tables.contains(*table)) {
@@ -254,8 +254,9 @@ impl OpenArchive {
                 true => format!(
                     "the landmark has no exact position in table {table}: leave that table out, \
                      or use --at {at} for the last earlier cut"
-                ),
-                false => format!("the backup does not include table {table}"),
+                )
+                .into(),
+                false => format!("the backup does not include table {table}").into(),
             });
         }
         let before = moment
@@ -273,7 +274,7 @@ impl OpenArchive {
     }
 
     /// Runs a read. If it meets a lost object, finds out what is still restorable.
-    fn run<T>(&self, read: impl Future<Output = Result<T, ArchiveError>>) -> Result<T, String> {
+    fn run<T>(&self, read: impl Future<Output = Result<T, ArchiveError>>) -> Result<T, Failure> {
         self.runtime.block_on(read).map_err(|error| {
             error.is_loss().then(|| self.check_objects().err()).flatten().unwrap_or(error.into())
         })
@@ -302,7 +303,7 @@ impl Rebuilt {
     }
 
     /// Returns a part of an image, or `None` after the last one.
-    pub(super) fn part(&self, image: &Image, number: u32) -> Result<Option<Vec<u8>>, String> {
+    pub(super) fn part(&self, image: &Image, number: u32) -> Result<Option<Vec<u8>>, Failure> {
         self.source.run(self.contents.part(&self.source.archive, image, number))
     }
 
@@ -310,8 +311,8 @@ impl Rebuilt {
     pub(super) fn read(
         &self,
         image: &Image,
-        put: &mut dyn FnMut(PagedItem<'_>) -> Result<(), String>,
-    ) -> Result<ImageStream, String> {
+        put: &mut dyn FnMut(PagedItem<'_>) -> Result<(), Failure>,
+    ) -> Result<ImageStream, Failure> {
         let damaged = |problem: &str| {
             format!("the image of partition {} is damaged: {problem}", image.partition)
         };
@@ -332,18 +333,19 @@ impl Rebuilt {
         if stream.is_complete() && keys == image.keys {
             Ok(stream)
         } else {
-            Err(damaged("it is incomplete"))
+            Err(damaged("it is incomplete").into())
         }
     }
 
     /// Merges the images with these numbers, which are the replicas of one eventual partition.
-    pub(super) fn merge(&self, numbers: &[usize]) -> Result<MergedReplicas, String> {
+    pub(super) fn merge(&self, numbers: &[usize]) -> Result<MergedReplicas, Failure> {
         let mut merged = MergedReplicas::default();
         for image in numbers.iter().map(|number| &self.contents.images[*number]) {
             let invalid =
                 || format!("the image of partition {} has an invalid record", image.partition);
-            let stream =
-                self.read(image, &mut |item| merged.add(item).then_some(()).ok_or_else(invalid))?;
+            let stream = self.read(image, &mut |item| {
+                Ok(merged.add(item).then_some(()).ok_or_else(invalid)?)
+            })?;
             merged.end_image(&stream.watermark().ok_or_else(invalid)?.watermark);
         }
         Ok(merged)

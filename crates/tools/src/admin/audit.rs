@@ -49,14 +49,14 @@ pub(super) fn run(
     records.reverse();
     set_field("records", &records);
     let header = "TIME >NODE USER CLIENT OUTCOME ACTION";
-    Ok(match records.is_empty() {
+    match records.is_empty() {
         true => show("no records"),
         false => show(&align(header, records.iter().map(row))),
-    }?)
+    }
 }
 
 /// Returns all stored records, one per line.
-fn fetch(cluster: &Cluster) -> Result<Vec<u8>, String> {
+fn fetch(cluster: &Cluster) -> Result<Vec<u8>, Failure> {
     let everything = i64::MAX.to_string();
     match call(&mut cluster.any_link()?, &["CLUSTER", "AUDIT", &everything])? {
         Value::Array(records) => {

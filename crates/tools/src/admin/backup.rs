@@ -14,7 +14,7 @@ use super::dialogue::set_field;
 use super::progress::{Progress, Unit};
 use super::retry::{Request, RetryingClient, is_transient};
 use super::{Cluster, Node, availability, functions, settings, show, unexpected_reply, users};
-use crate::output;
+use crate::output::{self, Failure};
 use quorate_archive::archive::{Archive, PART_BYTES};
 use quorate_archive::codec::Codec;
 use quorate_archive::manifest::{Blob, Catalog, Chain, Chains, Manifest, Metadata};
@@ -44,16 +44,16 @@ const PIPELINE_DEPTH: usize = 3;
 const BUFFERED_BYTES_MAX: usize = 64 << 20;
 
 /// The reason that a backup attempt failed.
-pub(super) enum Failure {
+pub(super) enum AttemptError {
     /// The point-in-time snapshot was lost. Another attempt may succeed.
     SnapshotLost(String),
     /// A permanent error.
-    Fatal(String),
+    Fatal(Failure),
 }
 
-impl From<String> for Failure {
-    fn from(reason: String) -> Failure {
-        Failure::Fatal(reason)
+impl<T: Into<Failure>> From<T> for AttemptError {
+    fn from(reason: T) -> AttemptError {
+        AttemptError::Fatal(reason.into())
     }
 }
 
@@ -87,7 +87,7 @@ impl Job<'_> {
     /// Waits until all partitions of the tables to back up are available, or the client's timeout
     /// expires. Starting the backup sooner would lock the available partitions, and block their
     /// writers, until the attempt timed out.
-    fn wait_for_partitions(&self, client: &mut RetryingClient<'_>) -> Result<(), String> {
+    fn wait_for_partitions(&self, client: &mut RetryingClient<'_>) -> Result<(), Failure> {
         let mut nodes = self.cluster.nodes.clone();
         loop {
             nodes.iter_mut().for_each(Node::refresh_status);
@@ -103,7 +103,7 @@ impl Job<'_> {
                 let list: Vec<String> = tables.iter().map(ToString::to_string).collect();
                 reason += &format!("; --skip-tables {} backs up the other tables", list.join(","));
             }
-            client.back_off(&reason)?;
+            client.back_off(reason.into())?;
         }
     }
 }
@@ -114,7 +114,7 @@ pub(super) fn take(
     location: &Location,
     skipped: &[u8],
     timeout: Duration,
-) -> Result<(), String> {
+) -> Result<(), Failure> {
     let (mut writer, mut client) =
         (BackupWriter::create(location, skipped)?, RetryingClient::new(cluster, timeout));
     let copied = read_moment(cluster, &mut client, skipped, |client, moment| {
@@ -150,7 +150,8 @@ fn record_completion(client: &mut RetryingClient<'_>) {
         Err(reason) => reason,
     };
     output::eprint_line(&format!(
-        "the backup is complete, but /metrics will not show it: {reason}"
+        "the backup is complete, but /metrics will not show it: {}",
+        reason.message
     ));
 }
 
@@ -160,23 +161,23 @@ pub(super) fn read_moment<T>(
     cluster: &Cluster,
     client: &mut RetryingClient<'_>,
     skipped: &[u8],
-    mut read: impl FnMut(&mut RetryingClient<'_>, Moment) -> Result<T, Failure>,
-) -> Result<T, String> {
+    mut read: impl FnMut(&mut RetryingClient<'_>, Moment) -> Result<T, AttemptError>,
+) -> Result<T, Failure> {
     // `RandomState` is randomly seeded, which makes the name unique to this process.
     let name = format!("{:016x}", RandomState::new().hash_one(std::process::id()));
     let job = Job { cluster, name, skipped };
     let mut attempts = 1;
     let outcome = loop {
         match fix_moment(client, &job).and_then(|moment| read(client, moment)) {
-            Err(Failure::SnapshotLost(reason)) if attempts < ATTEMPTS_MAX => {
+            Err(AttemptError::SnapshotLost(reason)) if attempts < ATTEMPTS_MAX => {
                 output::eprint_line(&format!("{reason}; restarting the backup"));
                 blocking::sleep(RESTART_DELAY * attempts);
                 attempts += 1;
             }
-            Err(Failure::SnapshotLost(reason)) => {
-                break Err(format!("{reason} (after {attempts} attempts)"));
+            Err(AttemptError::SnapshotLost(reason)) => {
+                break Err(format!("{reason} (after {attempts} attempts)").into());
             }
-            Err(Failure::Fatal(reason)) => break Err(reason),
+            Err(AttemptError::Fatal(reason)) => break Err(reason),
             Ok(result) => break Ok(result),
         }
     };
@@ -185,12 +186,12 @@ pub(super) fn read_moment<T>(
 }
 
 /// Starts the snapshots, and reads the function libraries as of the same point in time.
-fn fix_moment(client: &mut RetryingClient<'_>, job: &Job<'_>) -> Result<Moment, Failure> {
+fn fix_moment(client: &mut RetryingClient<'_>, job: &Job<'_>) -> Result<Moment, AttemptError> {
     job.wait_for_partitions(client)?;
     let functions = functions::dump(client)?;
     let images = begin(client, job)?;
     if functions::dump(client)? != functions {
-        return Err(Failure::SnapshotLost(
+        return Err(AttemptError::SnapshotLost(
             "the functions changed while the backup was starting".into(),
         ));
     }
@@ -223,12 +224,12 @@ pub(super) struct SnapshotDownload {
 
 impl BackupWriter {
     /// Claims an empty location.
-    pub(super) fn create(location: &Location, skipped: &[u8]) -> Result<BackupWriter, String> {
+    pub(super) fn create(location: &Location, skipped: &[u8]) -> Result<BackupWriter, Failure> {
         let (runtime, url) = (runtime()?, &location.url);
         let codec = Codec { id: RandomState::new().hash_one(url), key: location.key()? };
         let archive = Archive::new(store::open_for_writing(url)?, codec);
         if !runtime.block_on(archive.is_empty())? {
-            return Err(format!("{url} is not empty: use a new location"));
+            return Err(format!("{url} is not empty: use a new location").into());
         }
         runtime.block_on(archive.claim())?;
         let tables =
@@ -237,7 +238,7 @@ impl BackupWriter {
     }
 
     /// Deletes the images of any earlier attempt.
-    fn restart(&mut self) -> Result<(), String> {
+    fn restart(&mut self) -> Result<(), Failure> {
         (self.chains, self.time) = (Chains::default(), wall_clock());
         Ok(self.runtime.block_on(self.archive.delete_blobs(|_| true))?)
     }
@@ -265,7 +266,7 @@ impl BackupWriter {
         &mut self,
         image: &mut SnapshotDownload,
         chunk: &[u8],
-    ) -> Result<(), String> {
+    ) -> Result<(), Failure> {
         let ImageHandle { partition, keys, now_ms, .. } = image.handle;
         (image.position, image.is_complete) =
             (image.position + chunk.len() as u64, chunk.is_empty());
@@ -283,7 +284,8 @@ impl BackupWriter {
                 return Err(format!(
                     "partition {partition} has sent {} of its {keys} keys",
                     image.keys
-                ));
+                )
+                .into());
             }
             self.chains.0.insert(
                 PartitionId(partition),
@@ -294,7 +296,7 @@ impl BackupWriter {
     }
 
     /// Reads the images back, and stores the segment that completes the backup.
-    pub(super) fn finish(self, cluster: &str, metadata: Metadata) -> Result<(), String> {
+    pub(super) fn finish(self, cluster: &str, metadata: Metadata) -> Result<(), Failure> {
         let BackupWriter { runtime, archive, chains, time, .. } = self;
         let blobs = || chains.0.values().filter_map(Chain::blob);
         let progress =
@@ -329,7 +331,7 @@ fn copy(
     client: &mut RetryingClient<'_>,
     images: Vec<ImageHandle>,
     writer: &mut BackupWriter,
-) -> Result<u64, Failure> {
+) -> Result<u64, AttemptError> {
     writer.restart()?;
     let mut pulls: Vec<_> =
         images.iter().map(|image| writer.begin(image.clone(), images.len())).collect();
@@ -355,11 +357,11 @@ fn release(client: &mut RetryingClient<'_>, job: &Job<'_>) {
 
 /// Starts a snapshot of every partition. All snapshots reflect one instant, at or shortly before
 /// the reply.
-fn begin(client: &mut RetryingClient<'_>, job: &Job<'_>) -> Result<Vec<ImageHandle>, Failure> {
+fn begin(client: &mut RetryingClient<'_>, job: &Job<'_>) -> Result<Vec<ImageHandle>, AttemptError> {
     let begin = [job.request("BACKUP")];
     let reply = loop {
         let reason = match client.call_once(&begin).map(|answers| answers.into_iter().next()) {
-            Ok(Some(Value::Error(error))) if is_transient(&error) => error,
+            Ok(Some(Value::Error(error))) if is_transient(&error) => Failure::from_reply(&error),
             Ok(other) => break other.unwrap_or(Value::Nil),
             Err(lost) => lost,
         };
@@ -367,10 +369,10 @@ fn begin(client: &mut RetryingClient<'_>, job: &Job<'_>) -> Result<Vec<ImageHand
         // other's snapshots.
         release(client, job);
         job.wait_for_partitions(client)?;
-        client.back_off(&reason)?;
+        client.back_off(reason)?;
     };
     client.record_progress();
-    backup_images(&reply).ok_or_else(|| Failure::Fatal(unexpected_reply(&reply)))
+    backup_images(&reply).ok_or_else(|| AttemptError::Fatal(unexpected_reply(&reply)))
 }
 
 /// Downloads one chunk of each snapshot in `pulls`.
@@ -378,7 +380,7 @@ fn pull(
     client: &mut RetryingClient<'_>,
     pulls: &mut [&mut SnapshotDownload],
     writer: &mut BackupWriter,
-) -> Result<(), Failure> {
+) -> Result<(), AttemptError> {
     let mut open: Vec<&mut &mut SnapshotDownload> = pulls.iter_mut().collect();
     while !open.is_empty() {
         let requests: Vec<Request> = open.iter().map(|pull| pull.request()).collect();
@@ -392,20 +394,20 @@ fn pull(
                     match answer {
                         Value::Bulk(piece) => writer.append(pull, &piece)?,
                         Value::Error(error) if error.starts_with("NOSNAPSHOT") => {
-                            return Err(Failure::SnapshotLost(error));
+                            return Err(AttemptError::SnapshotLost(error));
                         }
                         Value::Error(error) if is_transient(&error) => {
-                            reason = Some(error);
+                            reason = Some(Failure::from_reply(&error));
                             left.push(pull);
                         }
-                        other => return Err(Failure::Fatal(unexpected_reply(&other))),
+                        other => return Err(AttemptError::Fatal(unexpected_reply(&other))),
                     }
                 }
                 open = left;
             }
         }
         match reason {
-            Some(reason) => client.back_off(&reason)?,
+            Some(reason) => client.back_off(reason)?,
             None => client.record_progress(),
         }
     }
@@ -457,7 +459,7 @@ mod tests {
         timeout: Duration,
         dir: &Path,
         fault: fn(u64) -> ChunkFault,
-    ) -> (Result<(), String>, Vec<&'static str>) {
+    ) -> (Result<(), Failure>, Vec<&'static str>) {
         let mut partitions = [7, 8].map(|seed| Tables::new(KeyHasher::new(seed)));
         put_all(&mut partitions, 0);
         let (mut pieces, mut round, mut log) = (0, 0, Vec::new());
@@ -589,7 +591,7 @@ mod tests {
         ] {
             let dir = TempDir::new().unwrap();
             let (taken, _) = back_up(Duration::ZERO, dir.path(), fault);
-            let reason = taken.unwrap_err();
+            let reason = taken.unwrap_err().message;
             assert!(reason.starts_with(args), "{reason}");
             assert!(BackupWriter::create(&at(dir.path()), &[]).is_ok());
         }

@@ -11,6 +11,7 @@ use super::progress::human_bytes;
 use super::retry::RetryingClient;
 use super::settings::Overrides;
 use super::{Cluster, unexpected_reply};
+use crate::output::Failure;
 use quorate_base::class::Durability;
 use quorate_base::ids::{NodeId, TABLES, TableIndex};
 use quorate_base::size::{MEMORY_PER_RECORD, Size};
@@ -75,7 +76,7 @@ impl TableSpace {
 
     /// Checks that an eventual table accepts the largest value, on nodes with `available` bytes of
     /// memory.
-    fn check_records(&self, replicas: usize, available: u64) -> Result<(), String> {
+    fn check_records(&self, replicas: usize, available: u64) -> Result<(), Failure> {
         // A plain value may take only one replica's share of a record.
         let bytes = self.largest_record.max(self.largest_value * replicas);
         check_fits((bytes * MEMORY_PER_RECORD) as u64, "process_memory", Some(available))
@@ -114,7 +115,7 @@ impl SpaceNeeded {
         client: &mut RetryingClient<'_>,
         restored: &Overrides,
         keeps_data: bool,
-    ) -> Result<(), String> {
+    ) -> Result<(), Failure> {
         // The nodes do not publish `limits.key`, but every command enforces it.
         if let Value::Error(error) = client.reply_in(0, &[&b"EXISTS"[..], &self.longest_key][..])?
             && error.starts_with(KEY_TOO_LONG)
@@ -122,7 +123,8 @@ impl SpaceNeeded {
             let bytes = self.longest_key.len();
             return Err(format!(
                 "the backup has a key of {bytes} bytes: nothing was changed; raise limits.key"
-            ));
+            )
+            .into());
         }
         let mut settings = memory_settings(client)?;
         settings.extend(restored.clone());
@@ -194,18 +196,18 @@ fn limit(value: Option<&str>, whole: u64) -> Option<u64> {
 }
 
 /// Checks the bytes that one node needs against the limit that `setting` gives it, if any.
-fn check_fits(needed: u64, setting: &str, limit: Option<u64>) -> Result<(), String> {
+fn check_fits(needed: u64, setting: &str, limit: Option<u64>) -> Result<(), Failure> {
     let Some(limit) = limit.filter(|limit| needed > *limit) else { return Ok(()) };
     Err(format!(
         "the backup needs about {} on one node, but {setting} allows {}: nothing was changed; raise \
          the limit, or run FLUSHALL first to try anyway",
         human_bytes(needed),
         human_bytes(limit)
-    ))
+    ).into())
 }
 
 /// Returns the cluster's memory limits and eviction policies, by name.
-fn memory_settings(client: &mut RetryingClient<'_>) -> Result<Overrides, String> {
+fn memory_settings(client: &mut RetryingClient<'_>) -> Result<Overrides, Failure> {
     let reply = client.call(&["CONFIG", "GET", "maxmemory*"])?;
     let Value::Array(pairs) = reply else { return Err(unexpected_reply(&reply)) };
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();

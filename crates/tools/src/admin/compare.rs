@@ -21,8 +21,7 @@ use super::selection::Selection;
 use super::source::{Shard, SourceOptions};
 use super::tables::ClusterTables;
 use super::{Cluster, show};
-use crate::output;
-use crate::output::{Failure, FailureKind};
+use crate::output::{self, Failure, FailureKind};
 use clap::Args;
 use quorate_base::ids::TableIndex;
 use quorate_base::slots::slot_of;
@@ -137,7 +136,7 @@ struct Comparison<'a> {
 }
 
 impl Comparison<'_> {
-    fn run(&mut self, only: Option<u64>) -> Result<(), String> {
+    fn run(&mut self, only: Option<u64>) -> Result<(), Failure> {
         // After a cut-over, the old address may lead to the cluster, which always equals itself.
         if self.sources[0].info("server")?.contains_key("quorate_version") {
             return Err("the URL leads to a Quorate node: name the Redis or Valkey server".into());
@@ -169,13 +168,13 @@ impl Comparison<'_> {
         Ok(())
     }
 
-    fn run_ids(&mut self) -> Result<Vec<Option<String>>, String> {
+    fn run_ids(&mut self) -> Result<Vec<Option<String>>, Failure> {
         self.sources.iter_mut().map(|source| Ok(source.info("server")?.remove("run_id"))).collect()
     }
 
     /// Returns the selected databases and their approximate number of keys. A table has no
     /// databases if the source lacks the one that maps to it. Reports databases that have no table.
-    fn databases(&mut self, only: Option<u64>) -> Result<(Databases, u64), String> {
+    fn databases(&mut self, only: Option<u64>) -> Result<(Databases, u64), Failure> {
         let mut sizes: BTreeMap<u64, u64> = BTreeMap::new();
         for source in &mut self.sources {
             for (database, keys) in source.key_counts()? {
@@ -209,7 +208,7 @@ impl Comparison<'_> {
         Ok((databases, total))
     }
 
-    fn scan_source(&mut self, databases: &Databases, keys: u64) -> Result<(), String> {
+    fn scan_source(&mut self, databases: &Databases, keys: u64) -> Result<(), Failure> {
         let progress = Progress::new("comparing", Unit::Keys, Some(keys));
         for (&table, databases) in databases {
             for &database in databases {
@@ -227,9 +226,9 @@ impl Comparison<'_> {
         Ok(())
     }
 
-    fn scan_cluster(&mut self, databases: &Databases) -> Result<(), String> {
+    fn scan_cluster(&mut self, databases: &Databases) -> Result<(), Failure> {
         let sizes = databases.keys().map(|table| self.cluster.size(number(*table)));
-        let total = sizes.sum::<Result<u64, String>>()?;
+        let total = sizes.sum::<Result<u64, Failure>>()?;
         let progress = Progress::new("looking for extra keys", Unit::Keys, Some(total));
         for (&table, databases) in databases {
             let mut cursor = Some(b"0".to_vec());
@@ -260,7 +259,7 @@ impl Comparison<'_> {
         databases: &[u64],
         shard: usize,
         mut keys: Vec<Vec<u8>>,
-    ) -> Result<(), String> {
+    ) -> Result<(), Failure> {
         for database in databases {
             keys = self.sources[shard].missing(*database, keys)?;
         }
@@ -274,7 +273,7 @@ impl Comparison<'_> {
     }
 
     /// Compares keys, and keeps the differing ones for a recheck.
-    fn check(&mut self, place: Place, keys: Vec<Vec<u8>>) -> Result<(), String> {
+    fn check(&mut self, place: Place, keys: Vec<Vec<u8>>) -> Result<(), Failure> {
         for (key, difference) in self.differing(place, keys)? {
             self.suspect_bytes += key.len() + SUSPECT_BYTES;
             let suspect = Suspect { difference, is_changing: false };
@@ -288,7 +287,7 @@ impl Comparison<'_> {
         &mut self,
         place: Place,
         keys: Vec<Vec<u8>>,
-    ) -> Result<Vec<(Vec<u8>, Difference)>, String> {
+    ) -> Result<Vec<(Vec<u8>, Difference)>, Failure> {
         let mut rules = self.rules[place.shard];
         rules.is_eventual = self.tables.is_eventual(place.table);
         rules.has_field_expiry[CLUSTER] = !rules.is_eventual;
@@ -316,11 +315,11 @@ impl Comparison<'_> {
                         differing.push((check.key, difference));
                     }
                     Err(Stop::Failed(reason)) => {
-                        return Err(format!(
-                            "db{} {}: {reason}",
+                        return Err(reason.about(format!(
+                            "db{} {}",
                             place.database,
                             quote(&check.key)
-                        ));
+                        )));
                     }
                 }
             }
@@ -333,7 +332,7 @@ impl Comparison<'_> {
         &mut self,
         place: Place,
         checks: &mut [KeyCheck],
-    ) -> Result<Vec<Result<bool, Stop>>, String> {
+    ) -> Result<Vec<Result<bool, Stop>>, Failure> {
         let (mut requests, mut ranges) = ([Vec::new(), Vec::new()], Vec::new());
         for check in checks.iter() {
             ranges.push([SOURCE, CLUSTER].map(|side| {
@@ -354,7 +353,7 @@ impl Comparison<'_> {
     ///
     /// Keys that become equal must not extend the time: keys that the cluster lacks would otherwise
     /// go unreported for as long as they keep expiring at the source.
-    fn report_suspects(&mut self) -> Result<(), String> {
+    fn report_suspects(&mut self) -> Result<(), Failure> {
         let period = self.options.recheck;
         let (start, mut delay) = (Instant::now(), RECHECK_DELAY_MIN);
         let total = self.suspect_count();
@@ -385,7 +384,7 @@ impl Comparison<'_> {
         self.suspects.values().map(|suspects| suspects.len() as u64).sum()
     }
 
-    fn recheck(&mut self) -> Result<(), String> {
+    fn recheck(&mut self) -> Result<(), Failure> {
         for (place, before) in std::mem::take(&mut self.suspects) {
             for (key, difference) in self.differing(place, before.keys().cloned().collect())? {
                 let has_changed = |was: &Suspect| was.is_changing || was.difference != difference;
@@ -398,7 +397,7 @@ impl Comparison<'_> {
     }
 
     /// Compares the libraries of every shard with the cluster's.
-    fn compare_libraries(&mut self) -> Result<(), String> {
+    fn compare_libraries(&mut self) -> Result<(), Failure> {
         let ours = self.cluster.libraries()?;
         let mut theirs: BTreeMap<Vec<u8>, BTreeSet<Vec<u8>>> =
             ours.keys().map(|name| (name.clone(), BTreeSet::new())).collect();
@@ -432,7 +431,7 @@ struct Tally {
 
 impl Tally {
     /// Prints and counts one difference.
-    fn report(&mut self, subject: &str, found: &[String; 2], remark: &str) -> Result<(), String> {
+    fn report(&mut self, subject: &str, found: &[String; 2], remark: &str) -> Result<(), Failure> {
         self.differences += 1;
         let [theirs, ours] = found;
         show(&format!("{subject}: {theirs} in {}, {ours} in Quorate{remark}", self.family))

@@ -14,7 +14,7 @@ use super::selection::Selection;
 use super::source::{Shard, Source, SourceOptions, info, parse_time};
 use super::{Cluster, call, show, show_key, unexpected_reply};
 use crate::link::Link;
-use crate::output;
+use crate::output::{self, Failure, Reword};
 use clap::Args;
 use quorate_base::ids::Millis;
 use quorate_config::duration::parse_timeout;
@@ -42,7 +42,7 @@ pub(super) struct CopyArgs {
 }
 
 /// Copies the source's functions and keys to the cluster.
-pub(super) fn run(cluster: &Cluster, args: &CopyArgs) -> Result<(), String> {
+pub(super) fn run(cluster: &Cluster, args: &CopyArgs) -> Result<(), Failure> {
     let (source, selection) = (args.source.source()?, &args.selection);
     let timeout = args.timeout;
     let has_version_7 = source.server()?.version >= [7, 0, 0];
@@ -64,7 +64,8 @@ pub(super) fn run(cluster: &Cluster, args: &CopyArgs) -> Result<(), String> {
                 return Err(format!(
                     "table {table} is not empty: flush it, or pass --replace to overwrite keys of \
                      the same name"
-                ));
+                )
+                .into());
             }
             databases.push((primary, number, keys));
         }
@@ -91,9 +92,9 @@ pub(super) fn run(cluster: &Cluster, args: &CopyArgs) -> Result<(), String> {
         }
         Ok(())
     });
-    copied.and_then(|()| loader.flush()).map_err(|reason: String| {
-        format!("{reason}; the copy is incomplete: repeat it with --replace")
-    })?;
+    copied
+        .and_then(|()| loader.flush())
+        .reword(|reason| format!("{reason}; the copy is incomplete: repeat it with --replace"))?;
     drop(progress);
     if !has_same_slots(&shards, &source.settled_shards()?) {
         return Err("the source's slots moved during the copy, so keys may be missing: repeat it \
@@ -110,7 +111,7 @@ fn has_same_slots(before: &[Shard], after: &[Shard]) -> bool {
 }
 
 /// Returns the number and the key count of each database that has keys.
-fn key_counts(link: &mut Link) -> Result<Vec<(u64, u64)>, String> {
+fn key_counts(link: &mut Link) -> Result<Vec<(u64, u64)>, Failure> {
     let count = |(name, figures): (String, String)| {
         let keys = figures.split(',').find_map(|figure| figure.strip_prefix("keys="));
         Some((name.strip_prefix("db")?.parse().ok()?, keys?.parse().ok()?))
@@ -120,11 +121,11 @@ fn key_counts(link: &mut Link) -> Result<Vec<(u64, u64)>, String> {
 
 /// Copies the function libraries of one server. Some services disable `FUNCTION` altogether, so a
 /// refusal is only a warning.
-fn copy_functions(link: &mut Link, client: &mut RetryingClient<'_>) -> Result<(), String> {
+fn copy_functions(link: &mut Link, client: &mut RetryingClient<'_>) -> Result<(), Failure> {
     let libraries = match call(link, &["FUNCTION", "LIST", "WITHCODE"])? {
         Value::Array(libraries) => libraries,
         other => {
-            let (address, reason) = (link.address(), unexpected_reply(&other));
+            let (address, reason) = (link.address(), unexpected_reply(&other).message);
             output::eprint_line(&format!("warning: no functions copied from {address}: {reason}"));
             return Ok(());
         }
@@ -136,7 +137,7 @@ fn copy_functions(link: &mut Link, client: &mut RetryingClient<'_>) -> Result<()
         });
         let code = code.ok_or("FUNCTION LIST returned a library without its code")?;
         if let Value::Error(error) = client.call(&[&b"FUNCTION"[..], b"LOAD", b"REPLACE", code])? {
-            return Err(format!("functions: {error}"));
+            return Err(Failure::from_reply(&error).about("functions"));
         }
     }
     Ok(())
@@ -160,62 +161,62 @@ impl Scan {
         database: u64,
         has_expiry_time: bool,
         timeout: Duration,
-    ) -> Result<Scan, String> {
+    ) -> Result<Scan, Failure> {
         let mut link = server.link(timeout)?;
         // A service with a single database may reject even `SELECT 0`.
         if database != 0
             && let Value::Error(error) = call(&mut link, &["SELECT", &database.to_string()])?
         {
-            return Err(format!("{server}: SELECT {database}: {error}"));
+            return Err(Failure::from_reply(&error).about(format!("{server}: SELECT {database}")));
         }
         Ok(Scan { link, cursor: Some("0".into()), has_expiry_time })
     }
 
     /// Returns the keys of the next step, or `None` if the scan is complete.
-    fn next_keys(&mut self) -> Result<Option<Vec<Vec<u8>>>, String> {
+    fn next_keys(&mut self) -> Result<Option<Vec<Vec<u8>>>, Failure> {
         let Some(cursor) = self.cursor.take() else { return Ok(None) };
         let reply = call(&mut self.link, &["SCAN", &cursor, "COUNT", SCAN_COUNT]);
-        let reply = reply.map_err(|lost| self.failure("SCAN", &lost))?;
+        let reply = reply.map_err(|lost| self.failure("SCAN", lost))?;
         let Some([Value::Bulk(cursor), Value::Array(keys)]) = elements(&reply) else {
-            return Err(self.failure("SCAN", &unexpected_reply(&reply)));
+            return Err(self.failure("SCAN", unexpected_reply(&reply)));
         };
         self.cursor = (cursor != b"0").then(|| String::from_utf8_lossy(cursor).into_owned());
         let key = |key: &Value| match key {
             Value::Bulk(key) => Ok(key.clone()),
-            other => Err(self.failure("SCAN", &unexpected_reply(other))),
+            other => Err(self.failure("SCAN", unexpected_reply(other))),
         };
         keys.iter().map(key).collect::<Result<_, _>>().map(Some)
     }
 
     /// Sends the transaction that reads a key.
-    fn request(&mut self, key: &[u8]) -> Result<(), String> {
+    fn request(&mut self, key: &[u8]) -> Result<(), Failure> {
         let commands: &[&[&[u8]]] = match self.has_expiry_time {
             true => &[&[b"MULTI"], &[b"DUMP", key], &[b"PEXPIRETIME", key], &[b"EXEC"]],
             false => &[&[b"MULTI"], &[b"DUMP", key], &[b"PTTL", key], &[b"TIME"], &[b"EXEC"]],
         };
         for command in commands {
             let args: Vec<Vec<u8>> = command.iter().map(|arg| arg.to_vec()).collect();
-            self.link.send(&args).map_err(|lost| self.failure("DUMP", &lost.to_string()))?;
+            self.link.send(&args).map_err(|lost| self.failure("DUMP", lost.into()))?;
         }
         Ok(())
     }
 
     /// Receives the result of [`Scan::request`], which is `None` if the key no longer exists.
-    fn receive(&mut self, key: &[u8]) -> Result<Option<Dumped>, String> {
+    fn receive(&mut self, key: &[u8]) -> Result<Option<Dumped>, Failure> {
         let result = loop {
             match self.link.receive() {
                 // The replies to `MULTI` and to the queued commands.
                 Ok(Value::Simple(_)) => {}
                 Ok(Value::Array(replies)) => break parse_dump(replies),
                 Ok(other) => break Err(unexpected_reply(&other)),
-                Err(lost) => break Err(lost.to_string()),
+                Err(lost) => break Err(lost.into()),
             }
         };
-        result.map_err(|reason| self.failure(&format!("DUMP of key '{}'", show_key(key)), &reason))
+        result.map_err(|reason| self.failure(&format!("DUMP of key '{}'", show_key(key)), reason))
     }
 
-    fn failure(&self, request: &str, reason: &str) -> String {
-        format!("{}: {request}: {reason}", self.link.address())
+    fn failure(&self, request: &str, reason: Failure) -> Failure {
+        reason.about(request).about(self.link.address())
     }
 }
 
@@ -227,7 +228,7 @@ fn elements(value: &Value) -> Option<&[Value]> {
 }
 
 /// Parses the replies to `DUMP` and either `PEXPIRETIME`, or `PTTL` and `TIME`.
-fn parse_dump(mut replies: Vec<Value>) -> Result<Option<Dumped>, String> {
+fn parse_dump(mut replies: Vec<Value>) -> Result<Option<Dumped>, Failure> {
     let expires = match &replies[..] {
         // Before Redis 7.0, a key can expire within a transaction.
         [Value::Nil, ..] | [Value::Bulk(_), Value::Int(-2), ..] => return Ok(None),

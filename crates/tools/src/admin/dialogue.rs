@@ -24,8 +24,6 @@ const MESSAGES_MAX: usize = 10_000;
 struct State {
     is_json: bool,
     is_confirmed: bool,
-    /// Whether a question could not be asked, which makes the failure one of usage.
-    needs_yes: bool,
     fields: Map<String, Json>,
     messages: VecDeque<String>,
 }
@@ -40,10 +38,10 @@ pub(super) fn begin(is_json: bool, is_confirmed: bool) {
 }
 
 /// Prints a part of the result, or keeps it for the JSON.
-pub(super) fn show(text: &str) -> Result<(), String> {
+pub(super) fn show(text: &str) -> Result<(), Failure> {
     STATE.with_borrow_mut(|state| {
         if !state.is_json {
-            let failed = |error| format!("{}: {error}", output::WRITE_FAILED);
+            let failed = |error| format!("{}: {error}", output::WRITE_FAILED).into();
             return output::print_line(text).map_err(failed);
         }
         state.messages.extend(text.lines().filter(|line| !line.is_empty()).map(str::to_owned));
@@ -62,15 +60,14 @@ pub(super) fn set_field(name: &str, value: impl serde::Serialize) {
 ///
 /// # Errors
 /// Fails unless the operator agrees, or has passed `--yes`.
-pub(super) fn confirm(loss: &str) -> Result<(), String> {
+pub(super) fn confirm(loss: &str) -> Result<(), Failure> {
     if STATE.with_borrow(|state| state.is_confirmed) {
         return Ok(());
     }
     if !io::stdin().is_terminal() || !io::stderr().is_terminal() {
-        STATE.with_borrow_mut(|state| state.needs_yes = true);
-        return Err(format!(
+        return Err(FailureKind::Usage.with(format!(
             "this will {loss}; nothing was changed: pass --yes to proceed without a terminal"
-        ));
+        )));
     }
     output::eprint_line(&format!("This will {loss}.\nType yes to continue:"));
     let mut answer = String::new();
@@ -82,11 +79,8 @@ pub(super) fn confirm(loss: &str) -> Result<(), String> {
 
 /// Reports the end of the command, and returns its exit code.
 pub(super) fn finish(result: Result<(), Failure>) -> ExitCode {
-    let State { is_json, needs_yes, mut fields, messages, .. } = STATE.take();
-    let failure = result.err().map(|failure| match needs_yes {
-        true => FailureKind::Usage.with(failure.message),
-        false => failure,
-    });
+    let State { is_json, mut fields, messages, .. } = STATE.take();
+    let failure = result.err();
     if !is_json {
         return failure.map_or(ExitCode::SUCCESS, |failure| failure.report());
     }

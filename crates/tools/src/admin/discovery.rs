@@ -13,9 +13,9 @@ use quorate_console::status_page::StatusPage;
 use quorate_resp::Value;
 use quorate_store::number::parse_int;
 use quorate_sys::clock::wall_clock;
+use quorate_transport::dial::{Rejection, TLS_REQUIRED};
 use quorate_transport::socket::blocking;
 use std::collections::BTreeSet;
-use std::io::ErrorKind;
 use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -63,14 +63,15 @@ pub(super) struct ExpectedCluster {
 }
 
 impl ExpectedCluster {
-    fn id(&self) -> Result<&String, String> {
+    fn id(&self) -> Result<&String, Failure> {
         if let Some(id) = self.id.get() {
             return Ok(id);
         }
         let Node { host, client, .. } = &self.seed;
-        let status = self.seed.fetch_status().map_err(|failure| failure.message)?;
+        let status = self.seed.fetch_status()?;
         status.cluster_id.map(|id| self.id.get_or_init(|| id)).ok_or_else(|| {
             format!("{host}:{client} has not joined its cluster yet: `quorate status` shows why")
+                .into()
         })
     }
 }
@@ -97,20 +98,22 @@ impl Node {
 
     /// Connects `link`, and checks that the process belongs to this cluster. Every connection needs
     /// that check, because an address can lead elsewhere once a tunnel has closed.
-    pub(super) fn open(&self, mut link: Link) -> Result<Link, String> {
+    pub(super) fn open(&self, mut link: Link) -> Result<Link, Failure> {
         let expected = self.expected.as_deref().map(ExpectedCluster::id).transpose()?;
-        link.connect().map_err(|error| error.to_string())?;
+        link.connect()?;
         if expected.is_none() {
             return Ok(link);
         }
         let found = match call(&mut link, &["CLUSTER", "STATUS"])? {
             Value::Bulk(json) => StatusPage::parse(&String::from_utf8_lossy(&json)).ok(),
-            Value::Error(error) if !is_from_another_server(&error) => return Err(error),
+            Value::Error(error) if !is_from_another_server(&error) => {
+                return Err(Failure::from_reply(&error));
+            }
             _ => None,
         };
         match found.and_then(|status| status.cluster_id).as_ref() == expected {
             true => Ok(link),
-            false => Err(format!("{} is not a member of this cluster", link.address())),
+            false => Err(format!("{} is not a member of this cluster", link.address()).into()),
         }
     }
 
@@ -124,33 +127,36 @@ impl Node {
     fn fetch_status(&self) -> Result<StatusPage, Failure> {
         let mut link = self.short_link();
         let address = link.address();
-        let refused = |problem: &str| {
-            let advice = if problem.contains("TLS") { TLS_ADVICE } else { LOGIN_ADVICE };
-            let problem = problem.trim_end_matches('.');
-            FailureKind::Refused.with(format!("{address}: {problem}; {advice}"))
-        };
         let request = [b"CLUSTER".to_vec(), b"STATUS".to_vec()];
-        match link.connect().and_then(|()| link.send(&request)).and_then(|()| link.receive()) {
-            Ok(Value::Bulk(json)) => StatusPage::parse(&String::from_utf8_lossy(&json))
-                .map_err(|error| format!("{address}: invalid status: {error}").into()),
-            Ok(reply) => Err(match unexpected_reply(&reply) {
-                error if error.starts_with("NO") || error.contains("TLS") => refused(&error),
-                error if is_from_another_server(&error) => {
-                    format!("{address} is not a Quorate node: check --url").into()
-                }
-                error => FailureKind::Unreachable.with(format!("{address}: {error}")),
-            }),
-            // The dialler reports a failed TLS handshake as `Other`.
-            Err(LinkError::Connect(_, error) | LinkError::Broken(error))
-                if matches!(error.kind(), ErrorKind::PermissionDenied | ErrorKind::Other) =>
-            {
-                Err(refused(&error.to_string()))
+        let reply = link.connect().and_then(|()| link.send(&request)).and_then(|()| link.receive());
+        let of_reply = |reply: &str| {
+            (
+                Failure::from_reply(reply),
+                if reply == TLS_REQUIRED { TLS_ADVICE } else { LOGIN_ADVICE },
+            )
+        };
+        let (failure, advice) = match reply {
+            Ok(Value::Bulk(json)) => {
+                return StatusPage::parse(&String::from_utf8_lossy(&json))
+                    .map_err(|error| format!("{address}: invalid status: {error}").into());
             }
-            Err(LinkError::Connect(_, error)) => {
-                Err(FailureKind::Unreachable.with(format!("{address}: {error}")))
+            Ok(Value::Error(error)) if is_from_another_server(&error) => {
+                return Err(format!("{address} is not a Quorate node: check --url").into());
             }
-            Err(error) => Err(FailureKind::Unreachable.with(format!("{address}: {error}"))),
-        }
+            Ok(Value::Error(error)) => of_reply(&error),
+            Ok(reply) => (unexpected_reply(&reply), ""),
+            Err(error) => match (error.rejection(), &error) {
+                (Some(Rejection::Login(reply)), _) => of_reply(reply),
+                (Some(rejection), _) => (FailureKind::Refused.with(rejection), TLS_ADVICE),
+                (None, LinkError::Connect(_, cause)) => (cause.to_string().into(), ""),
+                (None, _) => (error.into(), ""),
+            },
+        };
+        let problem = failure.message.trim_end_matches('.');
+        Err(match failure.kind {
+            FailureKind::Refused => failure.kind.with(format!("{address}: {problem}; {advice}")),
+            _ => FailureKind::Unreachable.with(format!("{address}: {problem}")),
+        })
     }
 
     fn clock_ahead_ms(&self) -> Option<i64> {
@@ -259,7 +265,7 @@ impl Cluster {
 
     /// Treats the nodes that fail [`Cluster::check_identity`] as down. Fails unless they are a
     /// minority of the responding nodes, because the file then describes another cluster.
-    fn exclude_foreign_nodes(&mut self, is_applying: bool) -> Result<(), String> {
+    fn exclude_foreign_nodes(&mut self, is_applying: bool) -> Result<(), Failure> {
         let checks: Vec<_> =
             self.nodes.iter().map(|node| self.check_identity(node, is_applying)).collect();
         let responding = self.nodes.iter().filter(|node| node.status.is_some()).count();
@@ -269,7 +275,7 @@ impl Cluster {
             if !is_minority {
                 return Err(problem);
             }
-            output::eprint_line(&format!("warning: {problem}"));
+            output::eprint_line(&format!("warning: {}", problem.message));
             // No later request may reach that process.
             (node.status, node.client) = (None, 0);
         }
@@ -279,7 +285,7 @@ impl Cluster {
     /// Checks that the responding process is the expected node, and has the same list of nodes.
     /// Otherwise a command could describe or overwrite another cluster. The lists may differ if the
     /// file is being applied, or the cluster has changed since it was formed.
-    fn check_identity(&self, node: &Node, is_applying: bool) -> Result<(), String> {
+    fn check_identity(&self, node: &Node, is_applying: bool) -> Result<(), Failure> {
         let Some(status) = &node.status else { return Ok(()) };
         let describe = |id: u16, name: &str, members: BTreeSet<u16>| {
             format!("node {id} of cluster '{name}' with {}", numbered("node", members))
@@ -294,7 +300,8 @@ impl Cluster {
             return Ok(());
         }
         let Node { host, client, .. } = node;
-        Err(format!("{host}:{client} is {found}, not {expected}: check the configuration file"))
+        Err(format!("{host}:{client} is {found}, not {expected}: check the configuration file")
+            .into())
     }
 
     /// Makes the list of nodes match the cluster map, which may be newer than the file. A node that
@@ -363,9 +370,9 @@ mod tests {
             let member = Node { expected: Some(expected), ..seed };
             [(); 3].map(|()| member.link().err())
         });
-        assert!(forming.is_some_and(|error| error.contains("has not joined")));
+        assert!(forming.is_some_and(|error| error.message.contains("has not joined")));
         assert_eq!(formed, None);
-        assert!(replaced.is_some_and(|error| error.contains("not a member")));
+        assert!(replaced.is_some_and(|error| error.message.contains("not a member")));
     }
 
     #[test]

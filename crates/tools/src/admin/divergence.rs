@@ -100,9 +100,8 @@ fn list(
         let keys = match saved.map(|saved| list_keys(cluster, *id, saved, count)) {
             Some(Ok(keys)) => keys,
             // The files may have been deleted, and the other partitions are still of interest.
-            Some(Err(problem)) => {
-                show(&format!("  cannot list the keys: {problem}")).map(|()| Vec::new())?
-            }
+            Some(Err(problem)) => show(&format!("  cannot list the keys: {}", problem.message))
+                .map(|()| Vec::new())?,
             None => Vec::new(),
         };
         partitions.push(json!({ "id": id, "comparison": findings, "keys": keys }));
@@ -110,7 +109,7 @@ fn list(
     set_field("partitions", partitions);
     let open = Vec::from_iter(all.values().filter_map(|findings| findings.divergence.as_ref()));
     if open.is_empty() {
-        return Ok(show(&summary(cluster).unwrap_or_else(|| "No replicas are compared.".into()))?);
+        return show(&summary(cluster).unwrap_or_else(|| "No replicas are compared.".into()));
     }
     Err(FailureKind::Different.with(
         match open.iter().any(|divergence| divergence.stage == RepairStage::Undecided) {
@@ -187,7 +186,7 @@ fn list_keys(
     id: u32,
     saved: &RoundResult,
     count: usize,
-) -> Result<Vec<serde_json::Value>, String> {
+) -> Result<Vec<serde_json::Value>, Failure> {
     let mut keys = BTreeMap::<(TableIndex, Vec<u8>), Vec<Option<KeySummary>>>::new();
     for (at, version) in saved.versions.iter().enumerate() {
         let has_file =
@@ -241,7 +240,12 @@ pub(super) struct SavedFile {
 }
 
 impl SavedFile {
-    fn open(cluster: &Cluster, partition: u32, node: u16, round: u64) -> Result<SavedFile, String> {
+    fn open(
+        cluster: &Cluster,
+        partition: u32,
+        node: u16,
+        round: u64,
+    ) -> Result<SavedFile, Failure> {
         let link = cluster.responding(node)?.link()?;
         Ok(SavedFile { link, node, partition, round, last: (0, Vec::new()) })
     }
@@ -251,7 +255,7 @@ impl SavedFile {
         cluster: &Cluster,
         (partition, node): (u32, u16),
         round: Option<u64>,
-    ) -> Result<SavedFile, String> {
+    ) -> Result<SavedFile, Failure> {
         let saved = findings(cluster).remove(&partition).map_or(Vec::new(), |one| one.saved);
         let latest = saved.iter().rfind(|saved| saved.versions.len() > 1).map(|saved| saved.round);
         let none = || format!("partition {partition} lists no saved data: name a file's --round");
@@ -263,16 +267,16 @@ impl SavedFile {
     }
 
     /// Returns the chunk at `offset`, which must be that of the last chunk or of the next.
-    pub(super) fn chunk_at(&mut self, offset: u64) -> Result<Vec<u8>, String> {
+    pub(super) fn chunk_at(&mut self, offset: u64) -> Result<Vec<u8>, Failure> {
         if offset == self.end() {
             let [id, round, at] =
                 [self.partition.into(), self.round, offset].map(|n: u64| n.to_string());
             self.last = match call(&mut self.link, &["CLUSTER", "SAVED", &id, &round, &at])? {
                 Value::Bulk(chunk) if chunk.is_empty() => {
-                    return Err(format!("the file on node {} is truncated", self.node));
+                    return Err(format!("the file on node {} is truncated", self.node).into());
                 }
                 Value::Bulk(chunk) => (offset, chunk),
-                other => return Err(format!("node {}: {}", self.node, unexpected_reply(&other))),
+                other => return Err(unexpected_reply(&other).about(format!("node {}", self.node,))),
             };
         }
         Ok(self.last.1.clone())
@@ -355,11 +359,11 @@ fn keep(
 }
 
 /// Sends the choice to the partition's leader, if it has one.
-fn send_choice(cluster: &Cluster, id: u32, node: u16) -> Result<(), String> {
+fn send_choice(cluster: &Cluster, id: u32, node: u16) -> Result<(), Failure> {
     let Some(leader) = cluster.leader(id) else { return Ok(()) };
     let mut link = cluster.responding(leader)?.link()?;
     match call(&mut link, &["CLUSTER", "KEEP", &id.to_string(), &node.to_string()])? {
         Value::Int(_) => Ok(()),
-        other => Err(format!("node {leader}: {}", unexpected_reply(&other))),
+        other => Err(unexpected_reply(&other).about(format!("node {leader}"))),
     }
 }

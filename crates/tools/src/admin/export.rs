@@ -5,13 +5,13 @@
 //! and synced.
 
 use super::archive::{OptionalArchive, Rebuilt};
-use super::backup::{Failure, Moment, read_moment};
+use super::backup::{AttemptError, Moment, read_moment};
 use super::dialogue::set_field;
 use super::divergence::SavedFile;
 use super::progress::{Progress, Unit};
 use super::retry::RetryingClient;
 use super::{Cluster, show, unexpected_reply};
-use crate::output;
+use crate::output::{self, Failure};
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use quorate_base::ids::TABLES;
 use quorate_commands::argv::ArgvBuf;
@@ -75,11 +75,13 @@ impl ExportArgs {
 }
 
 /// Exports the archive, or else the cluster.
-pub(super) fn run(cluster: Option<Cluster>, args: &ExportArgs) -> Result<(), String> {
+pub(super) fn run(cluster: Option<Cluster>, args: &ExportArgs) -> Result<(), Failure> {
     let (path, target) = (args.file.display(), args.target());
     match args.file.symlink_metadata() {
-        Ok(found) if !found.is_file() => return Err(format!("{path} is not a regular file")),
-        Ok(_) if !args.force => return Err(format!("{path} exists: use --force to replace it")),
+        Ok(found) if !found.is_file() => return Err(format!("{path} is not a regular file").into()),
+        Ok(_) if !args.force => {
+            return Err(format!("{path} exists: use --force to replace it").into());
+        }
         _ => {}
     }
     let (name, (export, file)) = match args.archive.location() {
@@ -108,13 +110,15 @@ pub(super) fn run(cluster: Option<Cluster>, args: &ExportArgs) -> Result<(), Str
         return Err(format!(
             "{path} was not written, because it could crash the server that loads it: choose that \
              server's version with --target"
-        ));
+        )
+        .into());
     }
     if export.losses().any(Loss::needs_consent) && !args.accept_loss {
         return Err(format!(
             "{path} was not written, because data would be lost: follow the advice above, or add \
              --accept-loss"
-        ));
+        )
+        .into());
     }
     args.publish(file).map_err(|error| args.describe(&error))?;
     let keys = export.keys_written();
@@ -125,14 +129,14 @@ pub(super) fn run(cluster: Option<Cluster>, args: &ExportArgs) -> Result<(), Str
 fn convert_cluster(
     cluster: &Cluster,
     args: &ExportArgs,
-) -> Result<(Export, NamedTempFile), String> {
+) -> Result<(Export, NamedTempFile), Failure> {
     let mut client = RetryingClient::new(cluster, args.timeout);
     read_moment(cluster, &mut client, &args.skip_tables, |client, moment| {
         convert(moment, args, |request| {
             match client.call(&request.argv().from(0).collect::<Vec<_>>())? {
                 Value::Bulk(chunk) => Ok(chunk),
                 Value::Error(error) if error.starts_with("NOSNAPSHOT") => {
-                    Err(Failure::SnapshotLost(error))
+                    Err(AttemptError::SnapshotLost(error))
                 }
                 other => Err(unexpected_reply(&other).into()),
             }
@@ -144,7 +148,7 @@ fn convert_cluster(
 fn convert_saved(
     mut file: SavedFile,
     args: &ExportArgs,
-) -> Result<(Export, NamedTempFile), String> {
+) -> Result<(Export, NamedTempFile), Failure> {
     let partition = args.diverged.unwrap_or_default();
     let images = vec![ImageHandle { partition, token: Vec::new(), keys: 0, now_ms: 0 }];
     convert(Moment { images, functions: None }, args, |request| {
@@ -153,7 +157,10 @@ fn convert_saved(
 }
 
 /// Answers the export's `CLUSTER IMAGE` requests with the parts of an archive's images.
-fn convert_archive(backup: &Rebuilt, args: &ExportArgs) -> Result<(Export, NamedTempFile), String> {
+fn convert_archive(
+    backup: &Rebuilt,
+    args: &ExportArgs,
+) -> Result<(Export, NamedTempFile), Failure> {
     let images = &backup.contents.images;
     let handles = (0..).zip(images).map(|(partition, image)| ImageHandle {
         partition,
@@ -178,7 +185,7 @@ fn convert_archive(backup: &Rebuilt, args: &ExportArgs) -> Result<(Export, Named
 }
 
 /// Converts the snapshots into a new temporary file. `read` returns the chunk for a request.
-fn convert<E: From<String>>(
+fn convert<E: From<String> + From<Failure>>(
     Moment { images, functions }: Moment,
     args: &ExportArgs,
     mut read: impl FnMut(ArgvBuf) -> Result<Vec<u8>, E>,

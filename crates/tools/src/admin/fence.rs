@@ -10,28 +10,29 @@
 use super::follow::first_tables;
 use super::retry::RetryingClient;
 use super::{Cluster, unexpected_reply};
+use crate::output::Failure;
 use quorate_resp::Value;
 
 /// Revokes all writes that loads have sent to any strong table so far.
 pub(super) fn end_all_epochs(
     cluster: &Cluster,
     client: &mut RetryingClient<'_>,
-) -> Result<(), String> {
+) -> Result<(), Failure> {
     first_tables(cluster).try_for_each(|table| end_epoch(client, table).map(drop))
 }
 
 /// Revokes all writes that loads have sent to the class of `table` so far. Returns the new epoch.
-pub(super) fn end_epoch(client: &mut RetryingClient<'_>, table: u64) -> Result<i64, String> {
+pub(super) fn end_epoch(client: &mut RetryingClient<'_>, table: u64) -> Result<i64, Failure> {
     advance(client, table, 1)
 }
 
 /// Returns the current epoch. It revokes nothing, so concurrent loads cannot starve each other.
-pub(super) fn join_epoch(client: &mut RetryingClient<'_>, table: u64) -> Result<i64, String> {
+pub(super) fn join_epoch(client: &mut RetryingClient<'_>, table: u64) -> Result<i64, Failure> {
     advance(client, table, 0)
 }
 
 /// Raises the fences of a class to `step` above the highest one, and returns that epoch.
-fn advance(client: &mut RetryingClient<'_>, table: u64, step: i64) -> Result<i64, String> {
+fn advance(client: &mut RetryingClient<'_>, table: u64, step: i64) -> Result<i64, Failure> {
     let reply = client.call_in(table, &["CLUSTER", "FENCES"])?;
     let Value::Array(fences) = &reply else { return Err(unexpected_reply(&reply)) };
     let mut highest = 0;

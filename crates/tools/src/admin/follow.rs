@@ -39,7 +39,7 @@ pub(super) use super::tables::first_tables;
 use super::tables::strong_classes;
 use super::{Cluster, show};
 use crate::link::Link;
-use crate::output;
+use crate::output::{self, Failure, Reword};
 use checkpoint::{Checkpoint, Phase};
 use clap::Args;
 use lag::Lag;
@@ -97,17 +97,17 @@ pub(super) struct FollowOptions {
 #[derive(Debug, PartialEq, Eq)]
 enum Stop {
     /// The source is unavailable, and the follower reconnects.
-    Disconnected(String),
+    Disconnected(Failure),
     /// The checkpoint in the cluster is not the expected one.
     Superseded,
     /// The cluster has rolled back a transaction.
-    Rejected(String),
+    Rejected(Failure),
     /// The operator must act.
-    Fatal(String),
+    Fatal(Failure),
 }
 
 impl Stop {
-    fn reason(self) -> String {
+    fn reason(self) -> Failure {
         match self {
             Stop::Disconnected(reason) | Stop::Rejected(reason) | Stop::Fatal(reason) => reason,
             Stop::Superseded => "another process has changed the checkpoint".into(),
@@ -115,9 +115,9 @@ impl Stop {
     }
 }
 
-impl From<String> for Stop {
-    fn from(reason: String) -> Stop {
-        Stop::Fatal(reason)
+impl<T: Into<Failure>> From<T> for Stop {
+    fn from(reason: T) -> Stop {
+        Stop::Fatal(reason.into())
     }
 }
 
@@ -137,7 +137,7 @@ struct Shared {
 }
 
 /// Follows the source until the cut-over.
-pub(super) fn run(mut cluster: Cluster, options: &FollowOptions) -> Result<(), String> {
+pub(super) fn run(mut cluster: Cluster, options: &FollowOptions) -> Result<(), Failure> {
     let writable = ["CLUSTER", "WRITABLE"].map(Vec::from).to_vec();
     cluster.nodes.iter_mut().for_each(|node| node.greeting.push(writable.clone()));
     let topology = Topology::discover(&options.source)?;
@@ -155,8 +155,9 @@ pub(super) fn run(mut cluster: Cluster, options: &FollowOptions) -> Result<(), S
     if options.force {
         confirm(&format!("delete all keys and functions of cluster '{}'", cluster.name))?;
         for source in topology.shards.iter().map(|shard| &shard.primary) {
-            psync::probe(&mut source.channel(psync::SOURCE_TIMEOUT)?)
-                .map_err(|stop| format!("{source}: {}; nothing was deleted", stop.reason()))?;
+            psync::probe(&mut source.channel(psync::SOURCE_TIMEOUT)?).map_err(|stop| {
+                stop.reason().reword(|reason| format!("{source}: {reason}; nothing was deleted"))
+            })?;
         }
     }
     let mut target = Target::new(&cluster, timeout);
@@ -164,7 +165,7 @@ pub(super) fn run(mut cluster: Cluster, options: &FollowOptions) -> Result<(), S
     let owner = checkpoints[0].owner;
     let prepared = prepare(&mut target, is_new, options.force);
     drop(target);
-    prepared.map_err(|reason| give_up(&cluster, (owner, shards), reason))?;
+    prepared.reword(|reason| give_up(&cluster, (owner, shards), reason))?;
     let shared = Arc::new(Shared {
         cluster,
         timeout,
@@ -186,7 +187,7 @@ pub(super) fn run(mut cluster: Cluster, options: &FollowOptions) -> Result<(), S
     }
     drop(finish);
     supervise(&shared, owner, topology, &finished)
-        .map_err(|reason| give_up(&shared.cluster, (owner, shards), reason))?;
+        .reword(|reason| give_up(&shared.cluster, (owner, shards), reason))?;
     show("the cut-over has ended the migration")
 }
 
@@ -213,7 +214,7 @@ fn take_over(
     target: &mut Target<'_>,
     topology: &Topology,
     force: bool,
-) -> Result<(Vec<Checkpoint>, bool), String> {
+) -> Result<(Vec<Checkpoint>, bool), Failure> {
     let owner = RandomState::new().hash_one(std::process::id());
     let mut flush = Commands::default();
     if force {
@@ -249,7 +250,7 @@ fn take_over(
 
 /// Prepares the cluster after [`take_over`]. A resumed migration is read-only already, and must not
 /// be made so again: a cut-over may have ended it in the meantime.
-fn prepare(target: &mut Target<'_>, is_new: bool, force: bool) -> Result<(), String> {
+fn prepare(target: &mut Target<'_>, is_new: bool, force: bool) -> Result<(), Failure> {
     target.revoke_loads()?;
     if !is_new {
         return Ok(());
@@ -269,7 +270,7 @@ fn has_loaded(checkpoints: &[Option<Checkpoint>]) -> bool {
 }
 
 /// Returns the checkpoint with which `owner` continues from `stored`.
-fn claim(stored: Option<&Checkpoint>, owner: u64, layout: u32) -> Result<Checkpoint, String> {
+fn claim(stored: Option<&Checkpoint>, owner: u64, layout: u32) -> Result<Checkpoint, Failure> {
     match stored {
         None => Ok(Checkpoint::new(owner, layout)),
         Some(Checkpoint { phase: Phase::Done, .. }) => {
@@ -282,13 +283,14 @@ fn claim(stored: Option<&Checkpoint>, owner: u64, layout: u32) -> Result<Checkpo
     }
 }
 
-fn check_empty(target: &mut Target<'_>) -> Result<(), String> {
+fn check_empty(target: &mut Target<'_>) -> Result<(), Failure> {
     for table in 0..TABLES as u64 {
         if let Value::Int(keys @ 1..) = target.call(table, &["DBSIZE"])? {
             return Err(format!(
                 "the cluster is not empty (table {table} has {keys} keys): pass --force to delete \
                  all its keys first"
-            ));
+            )
+            .into());
         }
     }
     Ok(())
@@ -300,8 +302,8 @@ fn supervise(
     shared: &Shared,
     owner: u64,
     mut topology: Topology,
-    finished: &Receiver<Result<(), String>>,
-) -> Result<(), String> {
+    finished: &Receiver<Result<(), Failure>>,
+) -> Result<(), Failure> {
     let mut shards: Vec<(Option<Link>, Lag)> = Vec::new();
     shards.resize_with(topology.shards.len(), Default::default);
     let (begun, mut refreshed_at, mut progress) = (Instant::now(), Instant::now(), None);
@@ -362,6 +364,6 @@ mod tests {
         assert_eq!(claim(Some(&stored), 2, 7), Ok(expected));
         assert_eq!(claim(Some(&stored), 2, 8), Err(SLOTS_MOVED.into()));
         let done = Checkpoint { phase: Phase::Done, ..stored };
-        assert!(claim(Some(&done), 2, 7).unwrap_err().contains("has been cut over"));
+        assert!(claim(Some(&done), 2, 7).unwrap_err().message.contains("has been cut over"));
     }
 }

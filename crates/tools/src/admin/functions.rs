@@ -3,12 +3,13 @@
 
 use super::retry::RetryingClient;
 use super::unexpected_reply;
+use crate::output::Failure;
 use quorate_commands::dump::{read_libraries, write_libraries};
 use quorate_resp::Value;
 
 /// Returns the cluster's libraries as a `FUNCTION DUMP` payload, or `None` if there
 /// are none.
-pub(super) fn dump(client: &mut RetryingClient<'_>) -> Result<Option<Vec<u8>>, String> {
+pub(super) fn dump(client: &mut RetryingClient<'_>) -> Result<Option<Vec<u8>>, Failure> {
     match client.call(&["FUNCTION", "DUMP"])? {
         Value::Bulk(payload) if payload == write_libraries(std::iter::empty()) => Ok(None),
         Value::Bulk(payload) => Ok(Some(payload)),
@@ -17,7 +18,7 @@ pub(super) fn dump(client: &mut RetryingClient<'_>) -> Result<Option<Vec<u8>>, S
 }
 
 /// Returns the number of libraries in the result of [`dump`]. Fails if the payload is invalid.
-pub(super) fn count(payload: &[u8]) -> Result<usize, String> {
+pub(super) fn count(payload: &[u8]) -> Result<usize, Failure> {
     Ok(libraries(payload)?.len())
 }
 
@@ -28,10 +29,10 @@ pub(super) fn restore(
     client: &mut RetryingClient<'_>,
     payload: &[u8],
     argument_bytes: usize,
-) -> Result<(), String> {
+) -> Result<(), Failure> {
     let mut send = |args: [&[u8]; 4]| match client.call(&args)? {
         Value::Simple(_) | Value::Bulk(_) => Ok(()),
-        other => Err(format!("functions: {}", unexpected_reply(&other))),
+        other => Err(unexpected_reply(&other).about("functions")),
     };
     if payload.len() <= argument_bytes {
         return send([b"FUNCTION", b"RESTORE", payload, b"REPLACE"]);
@@ -40,6 +41,6 @@ pub(super) fn restore(
     libraries.iter().try_for_each(|library| send([b"FUNCTION", b"LOAD", b"REPLACE", library]))
 }
 
-fn libraries(payload: &[u8]) -> Result<Vec<Vec<u8>>, String> {
-    read_libraries(payload, usize::MAX).map_err(|error| format!("functions: {error}"))
+fn libraries(payload: &[u8]) -> Result<Vec<Vec<u8>>, Failure> {
+    read_libraries(payload, usize::MAX).map_err(|error| format!("functions: {error}").into())
 }

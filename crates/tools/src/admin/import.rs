@@ -11,7 +11,7 @@ use super::retry::RetryingClient;
 use super::selection::Selection;
 use super::writer::KEY_EXISTS;
 use super::{Cluster, show};
-use crate::output::{self, Failure};
+use crate::output::{self, Failure, Reword};
 use clap::Args;
 use quorate_config::duration::parse_duration;
 use std::fs::File;
@@ -53,17 +53,17 @@ impl Import {
     /// Runs the import. A dry run also works if `cluster` is the reason that none was found.
     pub(super) fn run(&self, cluster: Result<Cluster, Failure>) -> Result<(), Failure> {
         let files = self.open()?;
-        Ok(match self.dry_run {
-            true => self.dry_run(&files, cluster.map_err(|failure| failure.message)),
+        match self.dry_run {
+            true => self.dry_run(&files, cluster),
             false => self.write(&files, cluster?),
-        }?)
+        }
     }
 
-    fn write(&self, files: &[(File, u64)], cluster: Cluster) -> Result<(), String> {
+    fn write(&self, files: &[(File, u64)], cluster: Cluster) -> Result<(), Failure> {
         let mut loader = self.loader(Some(&cluster), Purpose::Verify)?;
         self.read(files, "verifying", &mut loader)
             .and_then(|()| self.check_start(&cluster, &loader))
-            .map_err(|problem| format!("{problem}; nothing was written"))?;
+            .reword(|problem| format!("{problem}; nothing was written"))?;
         if self.replace {
             confirm(&format!(
                 "overwrite the keys of cluster '{}' that are in the files",
@@ -74,7 +74,7 @@ impl Import {
         let existing = if replaces { OnExisting::Replace } else { OnExisting::Fail };
         let mut loader = self.loader(Some(&cluster), Purpose::Write(existing))?;
         loader.resume_after(self.from.unwrap_or(0));
-        self.read(files, "importing", &mut loader).map_err(|problem| {
+        self.read(files, "importing", &mut loader).reword(|problem| {
             let cause = match problem.ends_with(KEY_EXISTS) {
                 true => ", because it is in several files or databases, or a client has written it",
                 false => "",
@@ -99,11 +99,12 @@ impl Import {
     fn dry_run(
         &self,
         files: &[(File, u64)],
-        cluster: Result<Cluster, String>,
-    ) -> Result<(), String> {
+        cluster: Result<Cluster, Failure>,
+    ) -> Result<(), Failure> {
         if let Err(problem) = &cluster {
             output::eprint_line(&format!(
-                "assuming a cluster with the default settings: {problem}"
+                "assuming a cluster with the default settings: {}",
+                problem.message
             ));
         }
         let mut loader = self.loader(cluster.as_ref().ok(), Purpose::DryRun)?;
@@ -115,7 +116,8 @@ impl Import {
             return Err(format!(
                 "{} keys or functions cannot be stored: to import the rest, use --skip-unsupported",
                 report.unsupported
-            ));
+            )
+            .into());
         }
         cluster.iter().try_for_each(|cluster| self.check_start(cluster, &loader))?;
         show(&format!("{} keys can be imported; nothing was written", report.keys()))
@@ -123,7 +125,7 @@ impl Import {
 
     /// Opens the files and returns them with their sizes. Both passes then read the same files,
     /// even if a server saves a new one under the same name.
-    fn open(&self) -> Result<Vec<(File, u64)>, String> {
+    fn open(&self) -> Result<Vec<(File, u64)>, Failure> {
         let open = |path: &PathBuf| {
             if !path.metadata()?.is_file() {
                 return Err(io::Error::other("not a regular file, so it cannot be read twice"));
@@ -132,8 +134,9 @@ impl Import {
             let bytes = file.metadata()?.len();
             Ok((file, bytes))
         };
-        let named =
-            |path: &PathBuf| open(path).map_err(|error| format!("{}: {error}", path.display()));
+        let named = |path: &PathBuf| {
+            open(path).map_err(|error| format!("{}: {error}", path.display()).into())
+        };
         self.files.iter().map(named).collect()
     }
 
@@ -141,7 +144,7 @@ impl Import {
         &'a self,
         cluster: Option<&'a Cluster>,
         purpose: Purpose,
-    ) -> Result<Loader<'a>, String> {
+    ) -> Result<Loader<'a>, Failure> {
         Loader::with_purpose(cluster, &self.selection, purpose, self.timeout)
     }
 
@@ -151,19 +154,19 @@ impl Import {
         files: &[(File, u64)],
         action: &str,
         loader: &mut Loader<'_>,
-    ) -> Result<(), String> {
+    ) -> Result<(), Failure> {
         let total = files.iter().map(|(_, bytes)| bytes).sum();
         let (progress, mut before) = (Progress::new(action, Unit::Bytes, Some(total)), 0);
         for (path, (file, bytes)) in self.files.iter().zip(files) {
             read_file(file, loader, &|offset| progress.set_position(before + offset))
-                .map_err(|problem| format!("{}: {problem}", path.display()))?;
+                .reword(|problem| format!("{}: {problem}", path.display()))?;
             before += bytes;
         }
         Ok(())
     }
 
     /// Checks the keys in the cluster against the options, after `loader` has read the files.
-    fn check_start(&self, cluster: &Cluster, loader: &Loader<'_>) -> Result<(), String> {
+    fn check_start(&self, cluster: &Cluster, loader: &Loader<'_>) -> Result<(), Failure> {
         let report = loader.report();
         let mut client = RetryingClient::new(cluster, self.timeout);
         let mut occupied = None;
@@ -174,7 +177,7 @@ impl Import {
         let total = loader.resume_position();
         match (self.from, occupied) {
             (Some(from), _) if from > total => {
-                Err(format!("--from {from}: the files have {total} keys"))
+                Err(format!("--from {from}: the files have {total} keys").into())
             }
             (Some(1..), None) => {
                 Err("the tables are empty, so there is no import to resume: omit --from".into())
@@ -182,7 +185,8 @@ impl Import {
             (None, Some((table, keys))) if !self.replace => Err(format!(
                 "table {table} already holds {keys} keys: to import anyway and overwrite the keys \
                  that are also in the files, use --replace"
-            )),
+            )
+            .into()),
             _ => Ok(()),
         }
     }
@@ -193,7 +197,7 @@ fn read_file(
     mut file: &File,
     loader: &mut Loader<'_>,
     progress: &dyn Fn(u64),
-) -> Result<(), String> {
+) -> Result<(), Failure> {
     let text = |error: io::Error| error.to_string();
     file.rewind().map_err(text)?;
     let mut input = BufReader::with_capacity(BUFFER_BYTES, file);
@@ -206,7 +210,8 @@ fn read_file(
         [b'*' | b'#', ..] => Err(format!(
             "commands follow the snapshot at byte {end}, so this is an append-only file: load it \
              into Redis, run SAVE, and import the resulting RDB file"
-        )),
-        _ => Err(format!("unexpected data after the end of the snapshot at byte {end}")),
+        )
+        .into()),
+        _ => Err(format!("unexpected data after the end of the snapshot at byte {end}").into()),
     }
 }

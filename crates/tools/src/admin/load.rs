@@ -22,6 +22,7 @@ use super::selection::Selection;
 use super::tables::ClusterTables;
 use super::writer::{KEY_EXISTS, PIECE_BYTES, Writer, piece_bytes};
 use super::{Cluster, show, show_key, unexpected_reply};
+use crate::output::{Failure, Reword};
 use quorate_base::ids::{Millis, TableIndex};
 use quorate_commands::dump::{
     RdbError, RdbKey, RdbReader, RdbRecord, ValueEnd, ValuePart, decode_parts,
@@ -119,7 +120,7 @@ impl<'a> Loader<'a> {
         selection: &'a Selection,
         existing: OnExisting,
         timeout: Duration,
-    ) -> Result<Loader<'a>, String> {
+    ) -> Result<Loader<'a>, Failure> {
         Loader::with_purpose(Some(cluster), selection, Purpose::Write(existing), timeout)
     }
 
@@ -129,7 +130,7 @@ impl<'a> Loader<'a> {
         selection: &'a Selection,
         purpose: Purpose,
         timeout: Duration,
-    ) -> Result<Loader<'a>, String> {
+    ) -> Result<Loader<'a>, Failure> {
         let mut target = cluster.map(|cluster| Target {
             writer: Writer::new(cluster, timeout),
             client: RetryingClient::new(cluster, timeout),
@@ -176,7 +177,7 @@ impl<'a> Loader<'a> {
         &mut self,
         input: &mut dyn BufRead,
         progress: &mut dyn FnMut(u64),
-    ) -> Result<BTreeMap<String, String>, String> {
+    ) -> Result<BTreeMap<String, String>, Failure> {
         let mut reader = RdbReader::open(input).map_err(|error| error.to_string())?;
         let (mut aux, mut reported) = (BTreeMap::new(), 0);
         loop {
@@ -234,14 +235,14 @@ impl<'a> Loader<'a> {
         key: &[u8],
         expires: Option<Millis>,
         payload: &[u8],
-    ) -> Result<(), String> {
+    ) -> Result<(), Failure> {
         let (key, bytes) =
             (RdbKey { db, name: key.to_vec(), expires, has_metadata: false }, self.part_bytes);
         self.load_key(&key, &mut |sink| decode_parts(payload, bytes, sink))
     }
 
     /// Waits until all writes have been acknowledged, and revokes their abandoned attempts.
-    pub(super) fn flush(&mut self) -> Result<(), String> {
+    pub(super) fn flush(&mut self) -> Result<(), Failure> {
         self.writer().map_or(Ok(()), Writer::fence)
     }
 
@@ -250,7 +251,7 @@ impl<'a> Loader<'a> {
         key: &RdbKey,
         reader: &mut RdbReader<'_>,
         progress: &mut dyn FnMut(u64),
-    ) -> Result<(), String> {
+    ) -> Result<(), Failure> {
         if self.resumed > 0 {
             self.resumed -= 1;
             // Selecting the table revokes the writes that the earlier run has abandoned there.
@@ -265,7 +266,7 @@ impl<'a> Loader<'a> {
                 sink(part);
             })
         })
-        .map_err(|problem| match problem.ends_with(DUPLICATES) {
+        .reword(|problem| match problem.ends_with(DUPLICATES) {
             true => format!("{problem} before byte {}", reader.offset()),
             false => problem,
         })?;
@@ -274,7 +275,7 @@ impl<'a> Loader<'a> {
     }
 
     /// Loads a key, unless it is not selected or cannot be stored.
-    fn load_key(&mut self, key: &RdbKey, value: ValueSource<'_>) -> Result<(), String> {
+    fn load_key(&mut self, key: &RdbKey, value: ValueSource<'_>) -> Result<(), Failure> {
         let named = |problem: &dyn std::fmt::Display| {
             format!("key {:?} in database {}: {problem}", show_key(&key.name), key.db)
         };
@@ -284,7 +285,7 @@ impl<'a> Loader<'a> {
             Some(Err(problem)) => Err(problem),
             None | Some(Ok(None)) => {
                 self.report.filtered += 1;
-                return value(&mut drop).map(drop).map_err(|error| named(&error));
+                return value(&mut drop).map(drop).map_err(|error| named(&error).into());
             }
         };
         let table = match table {
@@ -351,7 +352,7 @@ impl<'a> Loader<'a> {
         value: ValuePart,
         expires: Option<Millis>,
         is_eventual: bool,
-    ) -> Result<u64, String> {
+    ) -> Result<u64, Failure> {
         let (existing, writer) = match (self.purpose, &mut self.target) {
             (Purpose::Write(existing), Some(target)) => (existing, &mut target.writer),
             (Purpose::DryRun, _) => return self.estimate(key, value, expires),
@@ -383,7 +384,7 @@ impl<'a> Loader<'a> {
         key: &[u8],
         part: ValuePart,
         totals: &mut ValueTotals,
-    ) -> Result<(), String> {
+    ) -> Result<(), Failure> {
         let (is_first, position) = (totals.parts == 0, totals.length);
         totals.parts += 1;
         totals.length += part.length();
@@ -417,7 +418,7 @@ impl<'a> Loader<'a> {
         last: ValuePart,
         expires: Option<Millis>,
         totals: &mut ValueTotals,
-    ) -> Result<(), String> {
+    ) -> Result<(), Failure> {
         // The length of a hash falls as its fields expire.
         let measure = (!last.has_field_expiry()).then(|| length_command(last.value_type()));
         self.put_part(key, last, totals)?;
@@ -443,13 +444,13 @@ impl<'a> Loader<'a> {
         key: &[u8],
         value: ValuePart,
         expires: Option<Millis>,
-    ) -> Result<u64, String> {
+    ) -> Result<u64, Failure> {
         let value = value.into_value(&self.builder).ok_or_else(|| of_key(key, DUPLICATES))?;
         Ok((Item::of(key, value, expires).bytes() + SLOT_BYTES) as u64)
     }
 
     /// Checks the length of a key. The inner error says that the cluster would reject the key.
-    fn check_name(&mut self, table: TableIndex, key: &[u8]) -> Result<Result<(), String>, String> {
+    fn check_name(&mut self, table: TableIndex, key: &[u8]) -> Result<Result<(), String>, Failure> {
         let is_accepted = match &mut self.target {
             None => key.len() <= KEY_BYTES_MAX,
             Some(target) if key.len() <= target.key_bytes => true,
@@ -471,7 +472,7 @@ impl<'a> Loader<'a> {
     }
 
     /// Sends a command that loads Lua code. Returns `false` if the code was rejected and skipped.
-    fn load_code(&mut self, name: &str, command: &[&[u8]]) -> Result<bool, String> {
+    fn load_code(&mut self, name: &str, command: &[&[u8]]) -> Result<bool, Failure> {
         let (Purpose::Write(_), Some(target)) = (self.purpose, &mut self.target) else {
             return Ok(true);
         };
@@ -480,18 +481,20 @@ impl<'a> Loader<'a> {
             Value::Error(error) if error.starts_with("ERR") => {
                 self.skip(&format!("cannot load {name}: {error}")).map(|()| false)
             }
-            other => Err(format!("{name}: {}", unexpected_reply(&other))),
+            other => Err(unexpected_reply(&other).about(name)),
         }
     }
 
     /// Counts and lists something that cannot be stored, or fails unless skipping is allowed.
-    fn skip(&mut self, problem: &str) -> Result<(), String> {
+    fn skip(&mut self, problem: &str) -> Result<(), Failure> {
         self.report.unsupported += 1;
         match (self.purpose, self.selection.skip_unsupported) {
             (Purpose::DryRun, _) => show(problem),
             (Purpose::Write(_), true) => show(&format!("skipped {problem}")),
             (Purpose::Verify, true) => Ok(()),
-            (_, false) => Err(format!("{problem}; to continue without it, use --skip-unsupported")),
+            (_, false) => {
+                Err(format!("{problem}; to continue without it, use --skip-unsupported").into())
+            }
         }
     }
 
@@ -534,6 +537,6 @@ fn length_command(kind: ValueType) -> &'static str {
     }
 }
 
-fn of_key(key: &[u8], problem: &str) -> String {
-    format!("key {:?}: {problem}", show_key(key))
+fn of_key(key: &[u8], problem: &str) -> Failure {
+    format!("key {:?}: {problem}", show_key(key)).into()
 }

@@ -7,6 +7,7 @@
 use super::dialogue::confirm;
 use super::{Cluster, Node, call, partitions, show, unexpected_reply};
 use crate::link::Link;
+use crate::output::{Failure, FailureKind};
 use clap::{Args, Subcommand};
 use indicatif::{HumanBytes, HumanDuration};
 use quorate_base::ids::{NodeId, PartitionId};
@@ -86,8 +87,9 @@ impl Cluster {
         StatusPage::latest(self.statuses())?.map.clone()
     }
 
-    pub(super) fn required_map(&self) -> Result<ClusterMap, String> {
-        self.map().ok_or_else(|| "no node reports a cluster map: check `admin status`".to_owned())
+    pub(super) fn required_map(&self) -> Result<ClusterMap, Failure> {
+        self.statuses().next().ok_or_else(no_node)?;
+        self.map().ok_or_else(|| "no node reports a cluster map: check `admin status`".into())
     }
 
     /// Returns the nodes that have reported their status.
@@ -126,14 +128,14 @@ impl Cluster {
     }
 
     /// Connects to the first node that is ready.
-    pub(super) fn any_link(&self) -> Result<Link, String> {
+    pub(super) fn any_link(&self) -> Result<Link, Failure> {
         let nodes = self.nodes.iter().filter_map(|node| Some((node, node.status.as_ref()?)));
         let best = nodes.min_by_key(|(_, status)| status.own.health != HealthSummary::Ready);
-        best.ok_or("no node is reachable")?.0.link()
+        best.ok_or_else(no_node)?.0.link()
     }
 
     /// Sends edits to the first node that can store them, and returns the resulting map.
-    pub(super) fn edit(&self, edits: &[MapEdit], is_dry_run: bool) -> Result<ClusterMap, String> {
+    pub(super) fn edit(&self, edits: &[MapEdit], is_dry_run: bool) -> Result<ClusterMap, Failure> {
         let edits = serde_json::to_string(edits).map_err(|error| error.to_string())?;
         let args = ["CLUSTER", "RECONFIGURE", &edits, "DRYRUN"];
         let args = &args[..3 + usize::from(is_dry_run)];
@@ -143,7 +145,7 @@ impl Cluster {
         nodes.sort_by_key(|node| {
             node.status.as_ref().is_none_or(|status| status.own.health != HealthSummary::Ready)
         });
-        let (mut problem, mut doubt) = ("no node is reachable".to_owned(), "");
+        let (mut problem, mut doubt) = (no_node(), "");
         for node in nodes {
             let link = node.link();
             let is_sent = link.is_ok() && !is_dry_run;
@@ -152,10 +154,10 @@ impl Cluster {
                     return ClusterMap::parse(&map).ok_or("invalid cluster map".into());
                 }
                 Ok(Value::Error(error)) if error.starts_with("ERR ") => {
-                    return Err(format!("{}{doubt}", &error[4..]));
+                    return Err(format!("{}{doubt}", &error[4..]).into());
                 }
-                Ok(other) => format!("node {}: {}", node.id, unexpected_reply(&other)),
-                Err(error) => format!("node {}: {error}", node.id),
+                Ok(other) => unexpected_reply(&other).about(format!("node {}", node.id,)),
+                Err(error) => error.about(format!("node {}", node.id)),
             };
             if is_sent {
                 doubt = "; an earlier attempt may have succeeded, so check `admin status`";
@@ -169,8 +171,8 @@ impl Cluster {
     pub(super) fn wait(
         &mut self,
         revision: u64,
-        mut is_done: impl FnMut(&Cluster, &ClusterMap) -> Result<bool, String>,
-    ) -> Result<(), String> {
+        mut is_done: impl FnMut(&Cluster, &ClusterMap) -> Result<bool, Failure>,
+    ) -> Result<(), Failure> {
         let (mut printed, mut printed_at) = (String::new(), None::<Instant>);
         loop {
             self.follow_map();
@@ -194,11 +196,15 @@ impl Cluster {
     }
 }
 
+fn no_node() -> Failure {
+    FailureKind::Unreachable.with("no node is reachable")
+}
+
 /// Runs `admin decommission`.
 pub(super) fn decommission(
     mut cluster: Cluster,
     options: &DecommissionOptions,
-) -> Result<(), String> {
+) -> Result<(), Failure> {
     let &DecommissionOptions { ref nodes, no_wait, force, accept_loss } = options;
     let mut edits: Vec<_> = nodes.iter().map(|node| MapEdit::Decommission(NodeId(*node))).collect();
     let running = cluster.running();
@@ -222,7 +228,7 @@ pub(super) fn decommission(
         let is_done = remaining.peek().is_none();
         match remaining.find(|member| member.state != MemberState::Leaving) {
             Some(member) => {
-                Err(format!("the decommission of node {} was cancelled", member.node.id))
+                Err(format!("the decommission of node {} was cancelled", member.node.id).into())
             }
             None => Ok(is_done),
         }
@@ -231,7 +237,7 @@ pub(super) fn decommission(
 }
 
 /// Runs `admin drain`.
-pub(super) fn drain(mut cluster: Cluster, node: u16, force: bool) -> Result<(), String> {
+pub(super) fn drain(mut cluster: Cluster, node: u16, force: bool) -> Result<(), Failure> {
     if !force {
         check_rebuilding(&cluster, NodeId(node))?;
     }
@@ -241,7 +247,10 @@ pub(super) fn drain(mut cluster: Cluster, node: u16, force: bool) -> Result<(), 
         let shared = map.placement.partitions().filter(|id| map.placement.is_replicated(*id));
         let led = shared.filter(|id| cluster.leader(id.0) == Some(node)).count();
         match led > 0 && begun.elapsed() > SETTLE_TIMEOUT {
-            true => Err(format!("node {node} still leads {led} partitions: check `admin status`")),
+            true => {
+                Err(format!("node {node} still leads {led} partitions: check `admin status`")
+                    .into())
+            }
             false => Ok(led == 0),
         }
     })?;
@@ -249,7 +258,7 @@ pub(super) fn drain(mut cluster: Cluster, node: u16, force: bool) -> Result<(), 
 }
 
 /// Refuses to drain a node whose partitions need it because other replicas are still being rebuilt.
-fn check_rebuilding(cluster: &Cluster, node: NodeId) -> Result<(), String> {
+fn check_rebuilding(cluster: &Cluster, node: NodeId) -> Result<(), Failure> {
     let (running, rebuilding) = (cluster.running(), cluster.rebuilding());
     match edit::needed_during_rebuild(&cluster.required_map()?, node, &running, &rebuilding) {
         None => Ok(()),
@@ -257,18 +266,19 @@ fn check_rebuilding(cluster: &Cluster, node: NodeId) -> Result<(), String> {
             "partition {partition} is still being rebuilt on {}: wait until `admin status` is \
              healthy, or pass --force",
             numbered("node", nodes.iter().map(|node| node.0))
-        )),
+        )
+        .into()),
     }
 }
 
 /// Runs `admin undrain`.
-pub(super) fn undrain(cluster: &Cluster, node: u16) -> Result<(), String> {
+pub(super) fn undrain(cluster: &Cluster, node: u16) -> Result<(), Failure> {
     cluster.edit(&[MapEdit::Undrain(NodeId(node))], false)?;
     show(&format!("node {node} is in service"))
 }
 
 /// Runs `admin moves`.
-pub(super) fn moves(cluster: Cluster, command: &MovesCommand) -> Result<(), String> {
+pub(super) fn moves(cluster: Cluster, command: &MovesCommand) -> Result<(), Failure> {
     let (edit, done) = match *command {
         MovesCommand::Pause => (MapEdit::Pause(true), "moves are paused".to_owned()),
         MovesCommand::Resume => (MapEdit::Pause(false), "moves are resumed".to_owned()),
@@ -290,7 +300,7 @@ pub(super) fn moves(cluster: Cluster, command: &MovesCommand) -> Result<(), Stri
 
 /// Runs `admin moves wait`. A leader may stay away from its preferred node for good, for example
 /// after `transfer-leader`, so the wait for leaders is limited.
-fn wait_until_settled(mut cluster: Cluster) -> Result<(), String> {
+fn wait_until_settled(mut cluster: Cluster) -> Result<(), Failure> {
     let (mut placed_at, mut blocked_at, mut are_led) = (None, None, false);
     cluster.wait(0, |cluster, map| {
         let missing = cluster.missing_holders(map);
@@ -299,7 +309,7 @@ fn wait_until_settled(mut cluster: Cluster) -> Result<(), String> {
             return Err(format!(
                 "the replicas on {} are unavailable: restart, replace or decommission each such node",
                 numbered("node", missing)
-            ));
+            ).into());
         }
         let is_complete = missing.is_empty() && cluster.rebuilding().is_empty() && is_placed(map);
         let mut partitions = map.placement.iter();

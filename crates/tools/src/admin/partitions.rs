@@ -2,6 +2,7 @@
 
 use super::dialogue::set_field;
 use super::{Cluster, show};
+use crate::output::Failure;
 use clap::Subcommand;
 use indicatif::HumanBytes;
 use quorate_base::ids::PartitionId;
@@ -36,7 +37,7 @@ pub(super) enum PartitionsCommand {
 }
 
 /// Runs the command.
-pub(super) fn run(cluster: Cluster, command: Option<PartitionsCommand>) -> Result<(), String> {
+pub(super) fn run(cluster: Cluster, command: Option<PartitionsCommand>) -> Result<(), Failure> {
     match command {
         None => show(&list(&cluster, &cluster.required_map()?).join("\n")),
         Some(PartitionsCommand::Split { partition, at }) => {
@@ -58,7 +59,7 @@ pub(super) fn run(cluster: Cluster, command: Option<PartitionsCommand>) -> Resul
 }
 
 /// Starts a split or merge of `parent`, and waits until its children serve.
-fn replace(mut cluster: Cluster, parent: PartitionId, edit: MapEdit) -> Result<(), String> {
+fn replace(mut cluster: Cluster, parent: PartitionId, edit: MapEdit) -> Result<(), Failure> {
     let started = cluster.edit(&[edit], false)?;
     let change = started.repartition_of(parent).ok_or("nothing was started")?;
     cluster.wait(started.revision, |_, map| {
@@ -67,7 +68,8 @@ fn replace(mut cluster: Cluster, parent: PartitionId, edit: MapEdit) -> Result<(
             return Err(format!(
                 "{} was cancelled: `admin partitions` shows why",
                 change.describe()
-            ));
+            )
+            .into());
         }
         Ok(!has_slots)
     })?;

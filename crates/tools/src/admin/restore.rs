@@ -15,6 +15,7 @@ use super::selection::Selection;
 use super::tables::{ClusterTables, TablesNeeded};
 use super::writer::{Writer, piece_bytes};
 use super::{Cluster, fence, functions, settings, show, unexpected_reply, users};
+use crate::output::{Failure, Reword};
 use clap::Args;
 use quorate_archive::manifest::{Catalog, Metadata};
 use quorate_base::ids::{Millis, TABLES, TableIndex, TableSet};
@@ -85,7 +86,7 @@ pub(super) struct Verified {
 }
 
 /// Runs `admin verify-backup`: checks every object, and rebuilds one moment.
-pub(super) fn verify(location: &Location, choice: &MomentChoice) -> Result<(), String> {
+pub(super) fn verify(location: &Location, choice: &MomentChoice) -> Result<(), Failure> {
     let archive = location.open()?;
     archive.check_objects()?;
     let Verified { backup, selected, libraries, users, .. } =
@@ -123,7 +124,7 @@ impl RestoreArgs {
     }
 
     /// Rebuilds and decodes the chosen moment, without contacting the cluster.
-    pub(super) fn verify(&self) -> Result<Verified, String> {
+    pub(super) fn verify(&self) -> Result<Verified, Failure> {
         let named = self.selection.named_tables()?;
         let backup = self.location.open()?.rebuild(&self.choice, |all| named.unwrap_or(all))?;
         let has_history = !matches!(backup.moment.manifest.catalog, Catalog::Copied(_));
@@ -138,7 +139,7 @@ impl RestoreArgs {
 }
 
 impl Verified {
-    pub(super) fn new(backup: Rebuilt, selection: &Selection) -> Result<Verified, String> {
+    pub(super) fn new(backup: Rebuilt, selection: &Selection) -> Result<Verified, Failure> {
         let Metadata { functions, users, .. } = &backup.contents.metadata;
         let libraries = functions.as_deref().map_or(Ok(0), functions::count)?;
         let users = users.as_deref().map(users::parse).transpose()?.unwrap_or_default().len();
@@ -178,12 +179,12 @@ impl Verified {
     }
 
     /// Writes the selected keys to the cluster. A restore of all keys also writes the functions.
-    pub(super) fn restore(&self, cluster: &Cluster, args: &RestoreArgs) -> Result<(), String> {
+    pub(super) fn restore(&self, cluster: &Cluster, args: &RestoreArgs) -> Result<(), Failure> {
         let (Verified { backup, selected, .. }, timeout) = (self, args.timeout);
         let (keys, done, tables) =
             (backup.keys(), args.from.unwrap_or(0), ClusterTables::of(cluster));
         if done > keys {
-            return Err(format!("--from {done}: the backup has {keys} keys"));
+            return Err(format!("--from {done}: the backup has {keys} keys").into());
         }
         self.needed.check(&tables)?;
         let piece_bytes =
@@ -199,7 +200,7 @@ impl Verified {
             progress: Progress::new("restoring", Unit::Keys, Some(keys)).resumed_at(done),
         };
         writer.writer.pass(done);
-        self.write(&mut writer).map_err(|reason| {
+        self.write(&mut writer).reword(|reason| {
             let (done, moment) = (writer.writer.resume_position(), backup.option());
             format!("{reason}; the first {done} of {keys} keys are restored, resume with: {moment} --from {done}")
         })?;
@@ -224,7 +225,7 @@ impl Verified {
         cluster: &Cluster,
         client: &mut RetryingClient<'_>,
         args: &RestoreArgs,
-    ) -> Result<usize, String> {
+    ) -> Result<usize, Failure> {
         let (Metadata { functions, settings, users }, is_whole) =
             (&self.backup.contents.metadata, args.selection.is_everything());
         if args.users && users.is_none() {
@@ -238,7 +239,7 @@ impl Verified {
             let restored = if args.settings { settings.clone() } else { BTreeMap::new() };
             self.space
                 .check(cluster, client, &restored, !is_whole)
-                .map_err(|problem| problem + advice)?;
+                .reword(|problem| problem + advice)?;
         }
         // Even an empty cluster may receive keys before the flush.
         if args.force {
@@ -270,13 +271,13 @@ impl Verified {
         &self,
         client: &mut RetryingClient<'_>,
         args: &RestoreArgs,
-    ) -> Result<u64, String> {
+    ) -> Result<u64, Failure> {
         if !args.selection.is_everything() {
             for table in self.targets.iter().filter(|_| args.from.is_none()) {
                 if let keys @ 1.. = count_keys(client, [table.index()])? {
                     return Err(format!(
                         "table {table} holds {keys} keys: choose an empty table with --db FROM --map-db FROM:TO"
-                    ));
+                    ).into());
                 }
             }
             return Ok(0);
@@ -288,7 +289,8 @@ impl Verified {
                 return Err(format!(
                     "--force would delete the {keys} keys of table {table}, which the backup \
                      omits: nothing was changed; run FLUSHALL first to delete them"
-                ));
+                )
+                .into());
             }
         }
         match (count_keys(client, 0..TABLES)?, args.from) {
@@ -299,12 +301,12 @@ impl Verified {
             (keys @ 1.., None) if !args.force => Err(format!(
                 "the cluster holds {keys} keys: use --force to delete them before restoring, or restore \
                  into an empty table with --db FROM --map-db FROM:TO"
-            )),
+            ).into()),
             (keys, _) => Ok(keys),
         }
     }
 
-    fn write(&self, writer: &mut ItemWriter<'_>) -> Result<(), String> {
+    fn write(&self, writer: &mut ItemWriter<'_>) -> Result<(), Failure> {
         for image in self.plain.iter().map(|number| &self.backup.contents.images[*number]) {
             self.backup.read(image, &mut |item| writer.put(item, image.time))?;
         }
@@ -329,26 +331,28 @@ pub(super) fn report_remaining(
     tables: impl IntoIterator<Item = usize>,
     expected: u64,
     timeout: Duration,
-) -> Result<(), String> {
+) -> Result<(), Failure> {
     match count_keys(&mut RetryingClient::new(cluster, timeout), tables) {
         Ok(keys) if keys >= expected => Ok(()),
         Ok(keys) => show(&format!(
             "the cluster now holds {keys} keys: expired, deleted and evicted keys do not count"
         )),
-        Err(reason) => show(&format!("the keys in the cluster could not be counted: {reason}")),
+        Err(reason) => {
+            show(&format!("the keys in the cluster could not be counted: {}", reason.message))
+        }
     }
 }
 
 /// Deletes all keys. No fence revokes `FLUSHALL`, so it is not repeated if a node may still hold
 /// it.
-fn flush_all(client: &mut RetryingClient<'_>) -> Result<(), String> {
+fn flush_all(client: &mut RetryingClient<'_>) -> Result<(), Failure> {
     loop {
-        let replies = client.call_once(&[vec!["FLUSHALL".into()]]).map_err(|lost| {
+        let replies = client.call_once(&[vec!["FLUSHALL".into()]]).reword(|lost| {
             format!("{lost}; that node may still run FLUSHALL: restart it, and repeat the restore")
         })?;
         match transient_error(replies.iter())? {
             reason if reason.is_empty() => return Ok(()),
-            reason => client.back_off(&reason)?,
+            reason => client.back_off(Failure::from_reply(&reason))?,
         }
     }
 }
@@ -356,7 +360,7 @@ fn flush_all(client: &mut RetryingClient<'_>) -> Result<(), String> {
 pub(super) fn count_keys(
     client: &mut RetryingClient<'_>,
     tables: impl IntoIterator<Item = usize>,
-) -> Result<u64, String> {
+) -> Result<u64, Failure> {
     let mut held = 0;
     for table in tables {
         // Send `SELECT` and `DBSIZE` together, because a new connection starts in table 0.
@@ -370,10 +374,10 @@ pub(super) fn count_keys(
                         client.record_progress();
                         break;
                     }
-                    answers => transient_error(answers.iter())?,
+                    answers => Failure::from_reply(&transient_error(answers.iter())?),
                 },
             };
-            client.back_off(&reason)?;
+            client.back_off(reason)?;
         }
     }
     Ok(held)
@@ -383,7 +387,7 @@ pub(super) fn count_keys(
 ///
 /// # Errors
 /// Fails on a permanent error or an unexpected reply.
-fn transient_error<'a>(answers: impl Iterator<Item = &'a Value>) -> Result<String, String> {
+fn transient_error<'a>(answers: impl Iterator<Item = &'a Value>) -> Result<String, Failure> {
     let mut reason = String::new();
     for answer in answers {
         match answer {
@@ -414,7 +418,7 @@ struct ItemWriter<'a> {
 
 impl ItemWriter<'_> {
     /// Writes an item unless it is skipped or not selected. `then` is the time of its image.
-    fn put(&mut self, item: PagedItem<'_>, then: Millis) -> Result<(), String> {
+    fn put(&mut self, item: PagedItem<'_>, then: Millis) -> Result<(), Failure> {
         if self.skipped == 0
             && let Some(mut item) = self.args.selection.apply(item)
         {
@@ -436,7 +440,7 @@ impl ItemWriter<'_> {
         self.unpassed += items - skipped;
     }
 
-    fn send_strings(&mut self) -> Result<(), String> {
+    fn send_strings(&mut self) -> Result<(), Failure> {
         for ((table, _), pairs) in std::mem::take(&mut self.strings) {
             self.writer.select(table)?;
             for args in Vec::from_iter(pairs.argv().from(0)).chunks(2 * MSET_KEYS) {
@@ -448,7 +452,7 @@ impl ItemWriter<'_> {
         Ok(())
     }
 
-    fn write(&mut self, item: &PagedItem<'_>) -> Result<(), String> {
+    fn write(&mut self, item: &PagedItem<'_>) -> Result<(), Failure> {
         if let (StoredValue::Encoded(Encoding::Plain, value), None) = (item.value, item.expires)
             && item.key.len() + value.len() <= SHORT_BYTES_MAX.min(self.piece_bytes)
             && self.tables.strong_class(item.table).is_some()
@@ -549,7 +553,7 @@ mod tests {
         held: &str,
         behaviour: WriteBehaviour,
         keys: &mut Keys,
-    ) -> Result<(), String> {
+    ) -> Result<(), Failure> {
         let (mut table, mut writes, mut latest) = (0, 0, 0);
         let mut answer = |connection: usize, args: &[Vec<u8>]| {
             if connection != latest {
@@ -613,7 +617,7 @@ mod tests {
         held: &str,
         behaviour: WriteBehaviour,
         keys: &mut Keys,
-    ) -> Result<(), String> {
+    ) -> Result<(), Failure> {
         restore_within(TIMEOUT, dir, held, behaviour, keys)
     }
 
@@ -642,7 +646,9 @@ mod tests {
             0..700 => (true, Some("+OK")),
             _ => (false, Some("-NOPERM no access to the key")),
         };
-        let reason = restore(dir.path(), "", denied, &mut keys).unwrap_err();
+        let Failure { kind, message: reason } =
+            restore(dir.path(), "", denied, &mut keys).unwrap_err();
+        assert_eq!(kind, crate::output::FailureKind::Refused);
         let (message, from) = reason.rsplit_once(" --from ").unwrap();
         let from: u64 = from.parse().unwrap();
         assert!(message.starts_with("key \"key"), "{reason}");
@@ -651,16 +657,16 @@ mod tests {
         assert!((1..=700).contains(&from), "{reason}");
         let well: WriteBehaviour = |_, _| (true, Some("+OK"));
         // Without `--from` or `--force`, a non-empty cluster is rejected.
-        let refused = restore(dir.path(), "", well, &mut keys).unwrap_err();
+        let refused = restore(dir.path(), "", well, &mut keys).unwrap_err().message;
         assert!(refused.contains("--force"), "{refused}");
         let before = keys.len() as u64;
         restore(dir.path(), &format!("--from {from}"), well, &mut keys).unwrap();
         assert!(keys == expected && before >= from);
 
         // Resuming into an empty cluster fails.
-        let lost = restore(dir.path(), "--from 1", well, &mut Keys::new()).unwrap_err();
+        let lost = restore(dir.path(), "--from 1", well, &mut Keys::new()).unwrap_err().message;
         assert!(lost.contains("no keys"), "{lost}");
-        let far = restore(dir.path(), "--from 3001", well, &mut keys).unwrap_err();
+        let far = restore(dir.path(), "--from 3001", well, &mut keys).unwrap_err().message;
         assert!(far.contains("3000 keys"), "{far}");
     }
 
@@ -670,7 +676,8 @@ mod tests {
         let mut keys = Keys::new();
         let never: WriteBehaviour = |_, _| (false, Some("-CLUSTERDOWN partition 3 has no leader"));
         let (dir, held) = (temp.path(), "");
-        let reason = restore_within(Duration::ZERO, dir, held, never, &mut keys).unwrap_err();
+        let reason =
+            restore_within(Duration::ZERO, dir, held, never, &mut keys).unwrap_err().message;
         assert!(reason.starts_with("CLUSTERDOWN partition 3 has no leader (after"), "{reason}");
         assert!(reason.contains("; the first 0 of 3000 keys are restored"), "{reason}");
     }
@@ -686,7 +693,7 @@ mod tests {
             let mut bytes = original.clone();
             bytes[at] ^= 1;
             fs::write(&path, bytes).unwrap();
-            let reason = restore(dir.path(), "--force", well, &mut keys).unwrap_err();
+            let reason = restore(dir.path(), "--force", well, &mut keys).unwrap_err().message;
             assert!(reason.contains("0000000000-1-0/0 is damaged"), "{at}: {reason}");
             assert!(keys == expected, "{at}");
         }

@@ -5,7 +5,7 @@
 
 use super::Cluster;
 use crate::link::{Link, LinkError};
-use crate::output;
+use crate::output::{self, Failure, FailureKind};
 use quorate_resp::{Value, encode_request};
 use quorate_transport::socket::blocking;
 use std::time::Duration;
@@ -78,20 +78,22 @@ impl RetryingClient<'_> {
     ///
     /// # Errors
     /// Returns the most recent failure once the timeout has expired.
-    pub(super) fn call(&mut self, args: &[impl AsRef<[u8]>]) -> Result<Value, String> {
+    pub(super) fn call(&mut self, args: &[impl AsRef<[u8]>]) -> Result<Value, Failure> {
         let request: Request = args.iter().map(|arg| arg.as_ref().to_vec()).collect();
         loop {
             let answers = self.call_once(std::slice::from_ref(&request));
             let reason = match answers.map(|answers| answers.into_iter().next()) {
-                Ok(Some(Value::Error(error))) if is_transient(&error) => error,
+                Ok(Some(Value::Error(error))) if is_transient(&error) => {
+                    Failure::from_reply(&error)
+                }
                 Ok(Some(answer)) => {
                     self.record_progress();
                     return Ok(answer);
                 }
-                Ok(None) => "no response".to_owned(),
+                Ok(None) => "no response".into(),
                 Err(reason) => reason,
             };
-            self.back_off(&reason)?;
+            self.back_off(reason)?;
         }
     }
 
@@ -100,9 +102,9 @@ impl RetryingClient<'_> {
         &mut self,
         table: u64,
         args: &[impl AsRef<[u8]>],
-    ) -> Result<Value, String> {
+    ) -> Result<Value, Failure> {
         match self.reply_in(table, args)? {
-            Value::Error(error) => Err(error),
+            Value::Error(error) => Err(Failure::from_reply(&error)),
             reply => Ok(reply),
         }
     }
@@ -112,7 +114,7 @@ impl RetryingClient<'_> {
         &mut self,
         table: u64,
         args: &[impl AsRef<[u8]>],
-    ) -> Result<Value, String> {
+    ) -> Result<Value, Failure> {
         let select = vec!["SELECT".into(), table.to_string().into()];
         let requests = [select, args.iter().map(|arg| arg.as_ref().to_vec()).collect()];
         self.record_progress();
@@ -120,12 +122,12 @@ impl RetryingClient<'_> {
             let reason = match self.call_once(&requests) {
                 Err(lost) => lost,
                 Ok(mut replies) => match replies.iter().find(|reply| reply.is_error()) {
-                    Some(Value::Error(error)) if is_transient(error) => error.clone(),
+                    Some(Value::Error(error)) if is_transient(error) => Failure::from_reply(error),
                     Some(error) => return Ok(error.clone()),
                     _ => return Ok(replies.pop().unwrap_or(Value::Nil)),
                 },
             };
-            self.back_off(&reason)?;
+            self.back_off(reason)?;
         }
     }
 
@@ -134,7 +136,7 @@ impl RetryingClient<'_> {
     /// # Errors
     /// Fails if the connection is lost before the last reply. Any of the requests may have been
     /// executed.
-    pub(super) fn call_once(&mut self, requests: &[Request]) -> Result<Vec<Value>, String> {
+    pub(super) fn call_once(&mut self, requests: &[Request]) -> Result<Vec<Value>, Failure> {
         let mut link = match self.link.take() {
             Some(link) => link,
             None => self.connect()?,
@@ -145,7 +147,7 @@ impl RetryingClient<'_> {
             link.send_encoded(&encoded)?;
             requests.iter().map(|_| link.receive()).collect()
         };
-        let answers: Result<Vec<Value>, _> = exchange();
+        let answers: Result<Vec<Value>, LinkError> = exchange();
         match answers {
             Ok(answers) => {
                 // After an error reply, switch nodes: an unavailable node rejects everything, but
@@ -155,18 +157,18 @@ impl RetryingClient<'_> {
                 }
                 Ok(answers)
             }
-            Err(error) => Err(format!("{}: {error}", link.address())),
+            Err(error) => Err(Failure::from(error).about(link.address())),
         }
     }
 
     /// Sends encoded requests on the connection that the previous call used, without waiting for
     /// their replies. Fails if that connection has been lost.
-    pub(super) fn send_encoded(&mut self, requests: &[u8]) -> Result<(), String> {
+    pub(super) fn send_encoded(&mut self, requests: &[u8]) -> Result<(), Failure> {
         self.use_link(|link| link.send_encoded(requests))
     }
 
     /// Waits for the next reply to the requests of [`RetryingClient::send_encoded`].
-    pub(super) fn receive(&mut self) -> Result<Value, String> {
+    pub(super) fn receive(&mut self) -> Result<Value, Failure> {
         self.use_link(Link::receive)
     }
 
@@ -174,9 +176,9 @@ impl RetryingClient<'_> {
     fn use_link<T>(
         &mut self,
         io: impl FnOnce(&mut Link) -> Result<T, LinkError>,
-    ) -> Result<T, String> {
-        let link = self.link.as_mut().ok_or(DISCONNECTED)?;
-        io(link).map_err(|error| format!("{}: {error}", link.address()))
+    ) -> Result<T, Failure> {
+        let link = self.link.as_mut().ok_or_else(|| FailureKind::Unreachable.with(DISCONNECTED))?;
+        io(link).map_err(|error| Failure::from(error).about(link.address()))
     }
 
     /// Closes the connection, so that the next call connects to the same node again.
@@ -189,7 +191,7 @@ impl RetryingClient<'_> {
         self.link = None;
     }
 
-    fn connect(&mut self) -> Result<Link, String> {
+    fn connect(&mut self) -> Result<Link, Failure> {
         let nodes = &self.cluster.nodes;
         let node = &nodes[self.next % nodes.len().max(1)];
         self.next += 1;
@@ -199,8 +201,8 @@ impl RetryingClient<'_> {
         let mut link = node.open(link)?;
         for request in &node.greeting {
             let reply = link.send(request).and_then(|()| link.receive());
-            if let Value::Error(error) = reply.map_err(|error| error.to_string())? {
-                return Err(error);
+            if let Value::Error(error) = reply? {
+                return Err(Failure::from_reply(&error));
             }
         }
         Ok(link)
@@ -211,22 +213,23 @@ impl RetryingClient<'_> {
         (self.last_progress, self.backoff) = (Instant::now(), BACKOFF_MIN);
     }
 
-    /// Sleeps before a retry, with exponential backoff. Prints `reason` once there has been no
+    /// Sleeps before a retry, with exponential backoff. Prints `failure` once there has been no
     /// progress for a second.
     ///
     /// # Errors
     /// Fails once the timeout has expired without progress.
-    pub(super) fn back_off(&mut self, reason: &str) -> Result<(), String> {
+    pub(super) fn back_off(&mut self, failure: Failure) -> Result<(), Failure> {
+        let Failure { kind, message: reason } = failure;
         let waited = self.last_progress.elapsed();
         if waited >= self.timeout {
-            return Err(format!("{reason} (after {} s of trying)", waited.as_secs()));
+            return Err(kind.with(format!("{reason} (after {} s of trying)", waited.as_secs())));
         }
         if waited >= BACKOFF_MAX && reason != self.reported {
             output::eprint_line(&format!(
                 "{reason}; retrying for up to {} s",
                 self.timeout.as_secs()
             ));
-            reason.clone_into(&mut self.reported);
+            self.reported = reason;
         }
         blocking::sleep(self.backoff);
         self.backoff = (self.backoff * 2).min(BACKOFF_MAX);

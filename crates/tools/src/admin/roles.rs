@@ -9,7 +9,7 @@ use super::retry::RetryingClient;
 use super::selection::Selection;
 use super::tables::ClusterTables;
 use super::{Cluster, Node, call, show};
-use crate::output;
+use crate::output::{self, Failure, Reword};
 use clap::Args;
 use quorate_archive::source::scope;
 use quorate_base::archive::{ClusterRole, RoleState};
@@ -68,7 +68,7 @@ pub(super) fn promote(
     mut cluster: Cluster,
     args: &PromoteArgs,
     file: Option<&Path>,
-) -> Result<(), String> {
+) -> Result<(), Failure> {
     let state = role(&cluster)?;
     let next = match state.role {
         _ if args.force => RoleState {
@@ -113,7 +113,7 @@ pub(super) fn promote(
         state = RoleState { promotion: state.promotion, ..state.then(ClusterRole::Restoring) };
         set_role(&cluster, state)?;
         wait_for_nodes(&cluster, state);
-        restore_eventual_tables(&mut cluster, args, file, state).map_err(|problem| {
+        restore_eventual_tables(&mut cluster, args, file, state).reword(|problem| {
             format!(
                 "cannot restore the eventual tables: {problem}; repeat the command, or pass \
                  --force to go on without them"
@@ -146,7 +146,7 @@ pub(super) fn promote(
 }
 
 /// Runs `admin demote`.
-pub(super) fn demote(mut cluster: Cluster, args: &DemoteArgs) -> Result<(), String> {
+pub(super) fn demote(mut cluster: Cluster, args: &DemoteArgs) -> Result<(), Failure> {
     let state = role(&cluster)?;
     let next = match state.role {
         _ if args.force => RoleState { is_forced: true, ..state.then(ClusterRole::Standby) },
@@ -184,7 +184,7 @@ pub(super) fn demote(mut cluster: Cluster, args: &DemoteArgs) -> Result<(), Stri
 }
 
 /// Fails if a switchover would lose the keys of a table that the archive leaves out.
-fn check_unarchived(cluster: &Cluster) -> Result<(), String> {
+fn check_unarchived(cluster: &Cluster) -> Result<(), Failure> {
     let has_caches =
         cluster.nodes.iter().find_map(|node| info(node, "quorate_archives_caches")) == Some(1);
     let (archived, mut client) = (
@@ -198,7 +198,8 @@ fn check_unarchived(cluster: &Cluster) -> Result<(), String> {
             return Err(format!(
                 "table {table} is not archived, so its {keys} keys would be lost: pass \
                  --accept-loss"
-            ));
+            )
+            .into());
         }
     }
     Ok(())
@@ -229,16 +230,16 @@ fn wait_for_nodes(cluster: &Cluster, state: RoleState) {
     }
 }
 
-fn role(cluster: &Cluster) -> Result<RoleState, String> {
+fn role(cluster: &Cluster) -> Result<RoleState, Failure> {
     Ok(cluster.edit(&[], true)?.role.unwrap_or_default())
 }
 
-fn set_role(cluster: &Cluster, next: RoleState) -> Result<(), String> {
+fn set_role(cluster: &Cluster, next: RoleState) -> Result<(), Failure> {
     cluster.edit(&[MapEdit::SetRole(next)], false).map(drop)
 }
 
 /// Waits for the end of a change of role, and prints the archive's status meanwhile.
-fn wait(cluster: &mut Cluster, timeout: Duration, advice: &str) -> Result<RoleState, String> {
+fn wait(cluster: &mut Cluster, timeout: Duration, advice: &str) -> Result<RoleState, Failure> {
     let (begun, mut printed) = (Instant::now(), Instant::now());
     while begun.elapsed() < timeout {
         if let Some(state) = role(cluster).ok().filter(|state| {
@@ -260,7 +261,8 @@ fn wait(cluster: &mut Cluster, timeout: Duration, advice: &str) -> Result<RoleSt
     }
     Err(format!(
         "the cluster has not finished after {timeout:?}, and keeps trying: see its log; {advice}"
-    ))
+    )
+    .into())
 }
 
 /// Replaces the eventual tables with their state at the promotion.
@@ -269,7 +271,7 @@ fn restore_eventual_tables(
     args: &PromoteArgs,
     file: Option<&Path>,
     state: RoleState,
-) -> Result<(), String> {
+) -> Result<(), Failure> {
     let configured = || {
         Config::load(file?)
             .ok()?
@@ -285,7 +287,9 @@ fn restore_eventual_tables(
     let archive = location.open()?;
     let (time, tables) = archive.eventual_tables()?;
     if Some(time) != state.promotion.and_then(|promotion| promotion.time) {
-        return Err(format!("{} is not the archive that the cluster has followed", location.url));
+        return Err(
+            format!("{} is not the archive that the cluster has followed", location.url).into()
+        );
     }
     let backup = Verified::new(
         archive.rebuild(&MomentChoice::default(), |_| tables)?,

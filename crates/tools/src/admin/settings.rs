@@ -3,7 +3,7 @@
 
 use super::retry::RetryingClient;
 use super::unexpected_reply;
-use crate::output;
+use crate::output::{self, Failure};
 use quorate_commands::settings::READ_ONLY;
 use quorate_resp::Value;
 use std::collections::BTreeMap;
@@ -13,7 +13,7 @@ pub(super) type Overrides = BTreeMap<String, String>;
 
 /// Returns the cluster's overrides. If the cluster refuses to list them, for example to a user
 /// without that permission, prints a warning and returns none.
-pub(super) fn dump(client: &mut RetryingClient<'_>) -> Result<Overrides, String> {
+pub(super) fn dump(client: &mut RetryingClient<'_>) -> Result<Overrides, Failure> {
     let mut overrides = match client.call(&["CONFIG", "OVERRIDES"])? {
         Value::Error(error) => {
             output::eprint_line(&format!("the backup omits the settings: {error}"));
@@ -27,7 +27,7 @@ pub(super) fn dump(client: &mut RetryingClient<'_>) -> Result<Overrides, String>
 }
 
 /// Parses the reply to `CONFIG OVERRIDES`.
-pub(super) fn parse(reply: &Value) -> Result<Overrides, String> {
+pub(super) fn parse(reply: &Value) -> Result<Overrides, Failure> {
     let Value::Array(rows) = reply else { return Err(unexpected_reply(reply)) };
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     let pair = |row: &Value| match row {
@@ -45,7 +45,7 @@ pub(super) fn restore(
     client: &mut RetryingClient<'_>,
     overrides: &Overrides,
     should_apply: bool,
-) -> Result<(), String> {
+) -> Result<(), Failure> {
     if !should_apply {
         for (name, value) in overrides {
             output::eprint_line(&format!("not restored without --settings: {name} '{value}'"));
@@ -59,6 +59,6 @@ pub(super) fn restore(
     args.extend(overrides.iter().flat_map(|(name, value)| [name.as_str(), value.as_str()]));
     match client.call(&args)? {
         Value::Simple(_) => Ok(()),
-        other => Err(format!("settings: {}", unexpected_reply(&other))),
+        other => Err(unexpected_reply(&other).about("settings")),
     }
 }

@@ -3,14 +3,15 @@
 //! The user names the server with a [`Url`]. Messages name it by its host and port.
 
 use super::{Cluster, Node, call, unexpected_reply};
-use crate::link::Link;
+use crate::link::{Link, LinkError};
 use crate::login::Login;
+use crate::output::{Failure, FailureKind, Reword};
 use crate::url::Url;
 use clap::Args;
 use quorate_config::Secret;
 use quorate_resp::Value;
 use quorate_store::number::parse_int;
-use quorate_transport::dial::{Channel, Dialler};
+use quorate_transport::dial::{Channel, Dialler, Rejection};
 use quorate_transport::socket::blocking::TcpStream;
 use std::collections::BTreeMap;
 use std::fmt;
@@ -57,8 +58,9 @@ impl fmt::Debug for SourceOptions {
 
 impl SourceOptions {
     /// Parses the URL and loads the password and certificates, without connecting.
-    pub(super) fn source(&self) -> Result<Source, String> {
-        let Url { is_tls, user, password, host, port, database, .. } = Url::parse(&self.url)?;
+    pub(super) fn source(&self) -> Result<Source, Failure> {
+        let Url { is_tls, user, password, host, port, database, .. } =
+            Url::parse(&self.url).map_err(|problem| FailureKind::Usage.with(problem))?;
         let password = match &self.source_password_file {
             Some(file) => Some(Secret::File(file.clone()).read().map_err(|e| e.to_string())?),
             None => password.or_else(|| Secret::Env(PASSWORD_VARIABLE.into()).read().ok()),
@@ -68,7 +70,8 @@ impl SourceOptions {
             return Err(format!(
                 "the URL has a user but no password: pass --source-password-file, set \
                  {PASSWORD_VARIABLE}, or write redis://:PASSWORD@HOST for the default user"
-            ));
+            )
+            .into());
         }
         let certificates = Login {
             cacert: self.source_cacert.clone(),
@@ -103,28 +106,28 @@ impl fmt::Display for Source {
 }
 
 /// Adds the remedy to the error for a certificate that no trusted authority has signed.
-fn with_remedy(error: String) -> String {
-    // The signature is bad if another authority of the same name is trusted.
-    match error.ends_with("UnknownIssuer") || error.ends_with("BadSignature") {
-        true => format!("{error}; pass the certificate of the server's CA as --source-cacert"),
-        false => error,
-    }
+fn with_remedy(error: LinkError) -> Failure {
+    let remedy = match error.rejection().is_some_and(Rejection::is_untrusted) {
+        true => "; pass the certificate of the server's CA as --source-cacert",
+        false => "",
+    };
+    Failure::from(error).reword(|error| error + remedy)
 }
 
 impl Source {
     /// Connects and logs in. The connection starts in database 0. `timeout` applies to each read
     /// and write.
-    pub(super) fn link(&self, timeout: Duration) -> Result<Link, String> {
+    pub(super) fn link(&self, timeout: Duration) -> Result<Link, Failure> {
         let mut link =
             Link::new(self.host.clone(), self.port, self.dialler.clone()).with_timeout(timeout);
-        link.connect().map_err(|error| with_remedy(error.to_string()))?;
+        link.connect().map_err(with_remedy)?;
         Ok(link)
     }
 
     /// Connects and logs in like [`Source::link`], but returns the unbuffered byte stream.
-    pub(super) fn channel(&self, timeout: Duration) -> Result<Channel<TcpStream>, String> {
+    pub(super) fn channel(&self, timeout: Duration) -> Result<Channel<TcpStream>, Failure> {
         let channel = self.dialler.log_in(&self.host, self.port, timeout);
-        channel.map_err(|error| with_remedy(format!("Could not connect to {self}: {error}")))
+        channel.map_err(|error| with_remedy(LinkError::Connect(self.to_string(), error)))
     }
 
     /// Returns the server as a cluster of one node, for a [`super::retry::RetryingClient`].
@@ -135,9 +138,9 @@ impl Source {
     }
 
     /// Returns the server's family, version and mode.
-    pub(super) fn server(&self) -> Result<Server, String> {
+    pub(super) fn server(&self) -> Result<Server, Failure> {
         let fields = info(&mut self.link(DESCRIBE_TIMEOUT)?, "server")?;
-        Server::from_info(&fields).ok_or_else(|| format!("{self}: INFO reports no version"))
+        Server::from_info(&fields).ok_or_else(|| format!("{self}: INFO reports no version").into())
     }
 
     /// Returns the primaries of a Redis Cluster, ordered by their first slot. Any other server is
@@ -145,38 +148,40 @@ impl Source {
     ///
     /// # Errors
     /// Fails if a slot has no primary, because the keys of that slot would be missed.
-    pub(super) fn shards(&self) -> Result<Vec<Shard>, String> {
+    pub(super) fn shards(&self) -> Result<Vec<Shard>, Failure> {
         if !self.server()?.is_cluster {
             let slots = vec![0..=SLOTS as u16 - 1];
             return Ok(vec![Shard { primary: self.clone(), slots }]);
         }
         let reply = call(&mut self.link(DESCRIBE_TIMEOUT)?, &["CLUSTER", "SLOTS"]);
         let shards = reply.and_then(|reply| self.parse_shards(&reply));
-        shards.map_err(|reason| format!("{self}: CLUSTER SLOTS: {reason}"))
+        shards.reword(|reason| format!("{self}: CLUSTER SLOTS: {reason}"))
     }
 
     /// Returns the shards like [`Source::shards`], but fails while a slot is moving. Some of its
     /// keys may be on a new node, which is not listed until it owns a slot.
-    pub(super) fn settled_shards(&self) -> Result<Vec<Shard>, String> {
+    pub(super) fn settled_shards(&self) -> Result<Vec<Shard>, Failure> {
         let (shards, is_cluster) = (self.shards()?, self.server()?.is_cluster);
         for Shard { primary, .. } in shards.iter().filter(|_| is_cluster) {
             if primary.has_moving_slots()? {
-                return Err(format!("slots are moving at {primary}: finish the resharding first"));
+                return Err(
+                    format!("slots are moving at {primary}: finish the resharding first").into()
+                );
             }
         }
         Ok(shards)
     }
 
     /// Returns whether a node of a Redis Cluster is importing or migrating a slot.
-    pub(super) fn has_moving_slots(&self) -> Result<bool, String> {
+    pub(super) fn has_moving_slots(&self) -> Result<bool, Failure> {
         // A node lists such slots in brackets.
         match call(&mut self.link(DESCRIBE_TIMEOUT)?, &["CLUSTER", "NODES"])? {
             Value::Bulk(text) => Ok(text.windows(2).any(|pair| pair == b" [")),
-            other => Err(format!("{self}: CLUSTER NODES: {}", unexpected_reply(&other))),
+            other => Err(unexpected_reply(&other).about(format!("{self}: CLUSTER NODES"))),
         }
     }
 
-    fn parse_shards(&self, reply: &Value) -> Result<Vec<Shard>, String> {
+    fn parse_shards(&self, reply: &Value) -> Result<Vec<Shard>, Failure> {
         let Value::Array(rows) = reply else { return Err(unexpected_reply(reply)) };
         let ranges: Option<Vec<_>> = rows.iter().map(|row| self.parse_range(row)).collect();
         let mut ranges = ranges.ok_or("a primary has no usable address")?;
@@ -185,7 +190,8 @@ impl Source {
         if served != SLOTS {
             return Err(format!(
                 "only {served} of {SLOTS} slots have a primary: repair the Redis Cluster first"
-            ));
+            )
+            .into());
         }
         let mut shards: Vec<Shard> = Vec::new();
         for (slots, primary) in ranges {
@@ -261,16 +267,17 @@ impl fmt::Display for Server {
 }
 
 /// Returns the fields of one section of `INFO`, by name.
-pub(super) fn info(link: &mut Link, section: &str) -> Result<BTreeMap<String, String>, String> {
+pub(super) fn info(link: &mut Link, section: &str) -> Result<BTreeMap<String, String>, Failure> {
     let text = match call(link, &["INFO", section]) {
         Ok(Value::Bulk(text)) => Ok(text),
-        Ok(Value::Error(error)) if error.starts_with("NOAUTH") => {
-            Err(format!("{error} Pass --source-password-file, or set {PASSWORD_VARIABLE}"))
-        }
+        Ok(Value::Error(error)) if error.starts_with("NOAUTH") => Err(Failure::from_reply(&error))
+            .reword(|error| {
+                format!("{error} Pass --source-password-file, or set {PASSWORD_VARIABLE}")
+            }),
         Ok(other) => Err(unexpected_reply(&other)),
         Err(lost) => Err(lost),
     };
-    Ok(parse_info(&text.map_err(|reason| format!("{}: INFO: {reason}", link.address()))?))
+    Ok(parse_info(&text.reword(|reason| format!("{}: INFO: {reason}", link.address()))?))
 }
 
 /// Converts a reply to `TIME` to Unix milliseconds.
@@ -315,6 +322,6 @@ mod tests {
         assert_eq!(shown, ["seed:1 [0..=99, 200..=16383]", "b:2 [100..=199]"]);
         rows.pop();
         let error = seed.parse_shards(&Value::Array(rows)).unwrap_err();
-        assert!(error.starts_with("only 16284 of 16384 slots"), "{error}");
+        assert!(error.message.starts_with("only 16284 of 16384 slots"), "{error:?}");
     }
 }

@@ -2,6 +2,7 @@
 
 use super::dialogue::{confirm, set_field};
 use super::{Cluster, Node, show};
+use crate::output::Failure;
 use clap::Subcommand;
 use quorate_cluster::map::edit::MapEdit;
 use quorate_console::health::numbered;
@@ -37,7 +38,7 @@ pub(super) fn summary(cluster: &Cluster) -> Option<String> {
 }
 
 /// Runs the command.
-pub(super) fn run(mut cluster: Cluster, command: &UpgradeCommand) -> Result<(), String> {
+pub(super) fn run(mut cluster: Cluster, command: &UpgradeCommand) -> Result<(), Failure> {
     let active = cluster.required_map()?.version;
     if matches!(command, UpgradeCommand::Status) {
         let describe = |node: &Node| match (&node.status, newest(node)) {
@@ -75,9 +76,11 @@ pub(super) fn run(mut cluster: Cluster, command: &UpgradeCommand) -> Result<(), 
 }
 
 /// Fails if a running node does not support the version `target`.
-fn check_support(cluster: &Cluster, target: u32) -> Result<(), String> {
+fn check_support(cluster: &Cluster, target: u32) -> Result<(), Failure> {
     match cluster.nodes.iter().find(|node| newest(node).is_some_and(|one| one < target)) {
-        Some(old) => Err(format!("node {} does not support version {target}: upgrade it", old.id)),
+        Some(old) => {
+            Err(format!("node {} does not support version {target}: upgrade it", old.id).into())
+        }
         None => Ok(()),
     }
 }

@@ -5,7 +5,7 @@
 
 use super::retry::RetryingClient;
 use super::{show_key, unexpected_reply};
-use crate::output;
+use crate::output::{self, Failure, Reword};
 use quorate_resp::Value;
 use std::collections::BTreeMap;
 
@@ -14,9 +14,9 @@ pub(super) type UserRules = BTreeMap<Vec<u8>, Vec<u8>>;
 
 /// Returns the cluster's users as an ACL file; names and patterns may be binary. If
 /// the cluster refuses to list them, prints a warning and returns `None`.
-pub(super) fn dump(client: &mut RetryingClient<'_>) -> Result<Option<Vec<u8>>, String> {
+pub(super) fn dump(client: &mut RetryingClient<'_>) -> Result<Option<Vec<u8>>, Failure> {
     let file = list(client)?.inspect_err(|refusal| {
-        output::eprint_line(&format!("the backup omits the users: {refusal}"))
+        output::eprint_line(&format!("the backup omits the users: {}", refusal.message))
     });
     Ok(file.ok())
 }
@@ -27,10 +27,10 @@ pub(super) fn restore(
     client: &mut RetryingClient<'_>,
     users: &[u8],
     should_apply: bool,
-) -> Result<(), String> {
+) -> Result<(), Failure> {
     let existing = match list(client)? {
         Ok(file) => parse(&file)?,
-        Err(refusal) if should_apply => return Err(format!("users: {refusal}")),
+        Err(refusal) if should_apply => return Err(refusal.about("users")),
         Err(_) => return Ok(()),
     };
     for (name, rules) in parse(users)? {
@@ -43,7 +43,7 @@ pub(super) fn restore(
             ),
             Some(_) => format!("{user} differs from the backup, and was left unchanged"),
             None if should_apply => {
-                create(client, &name, &rules).map_err(|reason| format!("{user}: {reason}"))?;
+                create(client, &name, &rules).reword(|reason| format!("{user}: {reason}"))?;
                 format!("created {user}")
             }
             None => format!("not restored without --users: {user}"),
@@ -54,7 +54,7 @@ pub(super) fn restore(
 }
 
 /// Returns the reply of `ACL LIST` as an ACL file, or the cluster's refusal.
-fn list(client: &mut RetryingClient<'_>) -> Result<Result<Vec<u8>, String>, String> {
+fn list(client: &mut RetryingClient<'_>) -> Result<Result<Vec<u8>, Failure>, Failure> {
     let lines = match client.call(&["ACL", "LIST"])? {
         Value::Array(lines) => lines,
         other => return Ok(Err(unexpected_reply(&other))),
@@ -68,15 +68,15 @@ fn list(client: &mut RetryingClient<'_>) -> Result<Result<Vec<u8>, String>, Stri
 }
 
 /// Parses an ACL file.
-pub(super) fn parse(file: &[u8]) -> Result<UserRules, String> {
+pub(super) fn parse(file: &[u8]) -> Result<UserRules, Failure> {
     let user = |line: &[u8]| match line.splitn(3, |byte| *byte == b' ').collect::<Vec<_>>()[..] {
         [b"user", name, rules] => Ok((name.to_vec(), rules.to_vec())),
-        _ => Err("users: a line is not of the form `user NAME RULES`".to_owned()),
+        _ => Err("users: a line is not of the form `user NAME RULES`".into()),
     };
     file.split(|byte| *byte == b'\n').filter(|line| !line.is_empty()).map(user).collect()
 }
 
-fn create(client: &mut RetryingClient<'_>, name: &[u8], rules: &[u8]) -> Result<(), String> {
+fn create(client: &mut RetryingClient<'_>, name: &[u8], rules: &[u8]) -> Result<(), Failure> {
     // Without `clearselectors`, a retry would add the user's selectors twice.
     let mut args: Vec<&[u8]> = vec![b"ACL", b"SETUSER", name, b"clearselectors"];
     args.extend(words(rules));

@@ -104,12 +104,12 @@ impl Check {
 }
 
 /// Requests a round from a partition's leader. Returns `None` if no reachable node leads it.
-fn request_round(cluster: &Cluster, partition: u32) -> Result<Option<u64>, String> {
+fn request_round(cluster: &Cluster, partition: u32) -> Result<Option<u64>, Failure> {
     let Some(leader) = cluster.leader(partition) else { return Ok(None) };
     let mut link = cluster.responding(leader)?.link()?;
     match call(&mut link, &["CLUSTER", "VERIFY", &partition.to_string()])? {
         Value::Int(round) => Ok(u64::try_from(round).ok().filter(|round| *round > 0)),
-        other => Err(format!("partition {partition}: {}", unexpected_reply(&other))),
+        other => Err(unexpected_reply(&other).about(format!("partition {partition}"))),
     }
 }
 

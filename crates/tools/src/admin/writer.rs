@@ -19,7 +19,7 @@
 use super::retry::{Request, RetryingClient, is_transient};
 use super::tables::ClusterTables;
 use super::{Cluster, fence, show_key, unexpected_reply};
-use crate::output;
+use crate::output::{self, Failure};
 use quorate_base::ids::TableIndex;
 use quorate_base::slots::{SLOTS, SlotRange, SlotRanges};
 use quorate_commands::fence::REVOKED;
@@ -94,7 +94,7 @@ impl<'a> Writer<'a> {
 
     /// Sets the table of the following commands. Each storage class has its own epoch, so a change
     /// of class ends the epochs of both.
-    pub(super) fn select(&mut self, table: TableIndex) -> Result<(), String> {
+    pub(super) fn select(&mut self, table: TableIndex) -> Result<(), Failure> {
         let class = self.tables.strong_class(table);
         if self.class != class {
             self.fence()?;
@@ -129,7 +129,7 @@ impl<'a> Writer<'a> {
     ///
     /// # Errors
     /// Fails if this or an earlier write was rejected permanently, or has timed out.
-    pub(super) fn write(&mut self, args: &[impl AsRef<[u8]>]) -> Result<(), String> {
+    pub(super) fn write(&mut self, args: &[impl AsRef<[u8]>]) -> Result<(), Failure> {
         let (table, position, is_fenced) = (self.table, self.position, self.is_fenced());
         let lane = self.lane(args);
         lane.push(args, position, is_fenced);
@@ -139,7 +139,7 @@ impl<'a> Writer<'a> {
     }
 
     /// Sends a command after all earlier commands for its key.
-    pub(super) fn write_in_order(&mut self, args: &[impl AsRef<[u8]>]) -> Result<(), String> {
+    pub(super) fn write_in_order(&mut self, args: &[impl AsRef<[u8]>]) -> Result<(), Failure> {
         let (table, position, is_fenced) = (self.table, self.position, self.is_fenced());
         let lane = self.settled_lane(args)?;
         lane.push(args, position, is_fenced);
@@ -147,7 +147,7 @@ impl<'a> Writer<'a> {
     }
 
     /// Runs a read-only command on `key` after all earlier writes to it, and returns its reply.
-    pub(super) fn query(&mut self, name: &str, key: &[u8]) -> Result<Value, String> {
+    pub(super) fn query(&mut self, name: &str, key: &[u8]) -> Result<Value, Failure> {
         let (table, request) = (self.table, vec![name.into(), key.to_vec()]);
         self.settled_lane(&request)?.converse(table, &[&[request]])
     }
@@ -156,7 +156,7 @@ impl<'a> Writer<'a> {
     ///
     /// The deletion is a transaction that watches the key, and is sent only after `WATCH` has been
     /// acknowledged. Any later write to the key therefore aborts it.
-    pub(super) fn delete(&mut self, key: &[u8]) -> Result<(), String> {
+    pub(super) fn delete(&mut self, key: &[u8]) -> Result<(), Failure> {
         let [watch, unlink] = ["WATCH", "UNLINK"].map(|name| vec![name.into(), key.to_vec()]);
         let table = self.table;
         let lane = self.settled_lane(&watch)?;
@@ -166,7 +166,7 @@ impl<'a> Writer<'a> {
 
     /// Waits until all writes have been acknowledged. Then revokes all attempts that this or any
     /// other writer has abandoned in the selected storage class, if it is strong.
-    pub(super) fn fence(&mut self) -> Result<(), String> {
+    pub(super) fn fence(&mut self) -> Result<(), Failure> {
         self.flush()?;
         if let Some(class) = self.class {
             let first = &mut self.lanes[0];
@@ -189,7 +189,7 @@ impl<'a> Writer<'a> {
     }
 
     /// Waits until all writes have been acknowledged.
-    fn flush(&mut self) -> Result<(), String> {
+    fn flush(&mut self) -> Result<(), Failure> {
         let table = self.table;
         self.lanes.iter_mut().try_for_each(|lane| lane.send(table))?;
         self.lanes.iter_mut().try_for_each(|lane| lane.settle(table, 0))?;
@@ -198,7 +198,7 @@ impl<'a> Writer<'a> {
     }
 
     /// Returns the lane of a command, once none of its earlier writes can still be executed.
-    fn settled_lane(&mut self, args: &[impl AsRef<[u8]>]) -> Result<&mut Lane<'a>, String> {
+    fn settled_lane(&mut self, args: &[impl AsRef<[u8]>]) -> Result<&mut Lane<'a>, Failure> {
         let table = self.table;
         self.lane(args).settle(table, 0)?;
         if self.lane(args).has_abandoned {
@@ -226,19 +226,19 @@ impl Drop for Writer<'_> {
 }
 
 /// The reason that an attempt failed.
-enum Failure {
-    Transient(String),
-    Permanent(String),
+enum AttemptError {
+    Transient(Failure),
+    Permanent(Failure),
 }
 
-impl Failure {
+impl AttemptError {
     /// Classifies a reply that is not an acknowledgement.
-    fn of(reply: &Value) -> Failure {
+    fn of(reply: &Value) -> AttemptError {
         match reply {
             Value::Error(error) if is_transient(error) || error == REVOKED || is_full(error) => {
-                Failure::Transient(error.clone())
+                AttemptError::Transient(Failure::from_reply(error))
             }
-            other => Failure::Permanent(unexpected_reply(other)),
+            other => AttemptError::Permanent(unexpected_reply(other)),
         }
     }
 }
@@ -296,7 +296,7 @@ impl<'a> Lane<'a> {
     }
 
     /// Sends the open batch, and waits for the earlier ones.
-    fn send(&mut self, table: TableIndex) -> Result<(), String> {
+    fn send(&mut self, table: TableIndex) -> Result<(), Failure> {
         if self.open.bytes.len() <= self.bytes_max {
             return self.settle(table, 1);
         }
@@ -307,7 +307,7 @@ impl<'a> Lane<'a> {
     }
 
     /// Sends the open batch, and waits until at most `left` batches are unacknowledged.
-    fn settle(&mut self, table: TableIndex, left: usize) -> Result<(), String> {
+    fn settle(&mut self, table: TableIndex, left: usize) -> Result<(), Failure> {
         if !self.open.writes.is_empty() {
             self.batches.push_back(std::mem::take(&mut self.open));
         }
@@ -316,11 +316,13 @@ impl<'a> Lane<'a> {
 
     /// Sends each group of requests after the previous group has succeeded, and returns the last
     /// reply. A failure or an aborted transaction restarts the sequence on a new connection.
-    fn converse(&mut self, table: TableIndex, groups: &[&[Request]]) -> Result<Value, String> {
+    fn converse(&mut self, table: TableIndex, groups: &[&[Request]]) -> Result<Value, Failure> {
         self.retry(table, |lane, _| {
             lane.select(table)?;
             groups.iter().try_fold(Value::Nil, |_, group| match lane.call(group)? {
-                Value::Nil => Err(Failure::Transient("another client has changed the key".into())),
+                Value::Nil => {
+                    Err(AttemptError::Transient("another client has changed the key".into()))
+                }
                 reply => Ok(reply),
             })
         })
@@ -330,14 +332,14 @@ impl<'a> Lane<'a> {
     fn retry<T>(
         &mut self,
         table: TableIndex,
-        attempt: impl Fn(&mut Lane<'a>, bool) -> Result<T, Failure>,
-    ) -> Result<T, String> {
+        attempt: impl Fn(&mut Lane<'a>, bool) -> Result<T, AttemptError>,
+    ) -> Result<T, Failure> {
         let mut is_retry = false;
         loop {
             let reason = match attempt(self, is_retry) {
                 Ok(result) => return Ok(result),
-                Err(Failure::Permanent(reason)) => return Err(reason),
-                Err(Failure::Transient(reason)) => reason,
+                Err(AttemptError::Permanent(reason)) => return Err(reason),
+                Err(AttemptError::Transient(reason)) => reason,
             };
             if !is_retry {
                 // The time for which the lane was idle does not count towards the timeout.
@@ -346,20 +348,20 @@ impl<'a> Lane<'a> {
             (self.selected, self.sent, is_retry) = (None, 0, true);
             let mut writes = self.batches.iter().flat_map(|batch| &batch.writes);
             self.has_abandoned |= writes.any(|write| write.attempts > 0);
-            if reason == REVOKED {
+            if reason.message == REVOKED {
                 // Another load has ended the epoch. The node is healthy, and has sent all replies.
                 let epoch = fence::join_epoch(&mut self.client, table.index() as u64)?;
                 self.set_epoch(epoch);
             } else {
                 self.client.disconnect();
-                self.client.back_off(&reason)?;
+                self.client.back_off(reason)?;
             }
         }
     }
 
     /// Connects if necessary, and selects `table`. It waits for the reply, because the writes
     /// behind a rejected `SELECT` would go to the wrong table.
-    fn select(&mut self, table: TableIndex) -> Result<(), Failure> {
+    fn select(&mut self, table: TableIndex) -> Result<(), AttemptError> {
         if self.selected != Some(table) {
             self.call(&[vec!["SELECT".into(), table.to_string().into()]])?;
             self.selected = Some(table);
@@ -368,21 +370,21 @@ impl<'a> Lane<'a> {
     }
 
     /// Sends `requests` once, and returns the last reply unless any reply is an error.
-    fn call(&mut self, requests: &[Request]) -> Result<Value, Failure> {
-        let mut replies = self.client.call_once(requests).map_err(Failure::Transient)?;
+    fn call(&mut self, requests: &[Request]) -> Result<Value, AttemptError> {
+        let mut replies = self.client.call_once(requests).map_err(AttemptError::Transient)?;
         match replies.iter().find(|reply| reply.is_error()) {
-            Some(error) => Err(Failure::of(error)),
+            Some(error) => Err(AttemptError::of(error)),
             None => Ok(replies.pop().unwrap_or(Value::Nil)),
         }
     }
 
     /// Sends the unsent batches, and reads replies until at most `left` batches remain.
-    fn exchange(&mut self, table: TableIndex, left: usize) -> Result<(), Failure> {
+    fn exchange(&mut self, table: TableIndex, left: usize) -> Result<(), AttemptError> {
         while self.sent < self.batches.len() {
             self.select(table)?;
             let batch = &mut self.batches[self.sent];
             batch.writes.iter_mut().for_each(|write| write.attempts += 1);
-            self.client.send_encoded(&batch.bytes).map_err(Failure::Transient)?;
+            self.client.send_encoded(&batch.bytes).map_err(AttemptError::Transient)?;
             self.sent += 1;
         }
         // After a rejection, read all replies, so that no abandoned write is still running.
@@ -396,7 +398,7 @@ impl<'a> Lane<'a> {
                 }
             }
         }
-        rejection.map_or(Ok(()), |reason| Err(Failure::Transient(reason)))
+        rejection.map_or(Ok(()), |reason| Err(AttemptError::Transient(reason)))
     }
 }
 
@@ -458,7 +460,7 @@ impl WriteBatch {
     fn receive_replies(
         &mut self,
         client: &mut RetryingClient<'_>,
-    ) -> Result<Option<String>, Failure> {
+    ) -> Result<Option<Failure>, AttemptError> {
         let mut outcome = Ok(None);
         let (bytes, before) = (&self.bytes, self.writes.len());
         self.writes.retain_mut(|write| {
@@ -468,20 +470,20 @@ impl WriteBatch {
             let failure = match client.receive() {
                 Ok(reply) => check_reply(&reply, write.attempts > 1),
                 Err(lost) => {
-                    outcome = Err(Failure::Transient(lost));
+                    outcome = Err(AttemptError::Transient(lost));
                     return true;
                 }
             };
             outcome = match failure {
                 Ok(()) => return false,
-                Err(Failure::Transient(reason)) => {
+                Err(AttemptError::Transient(reason)) => {
                     // No other transient error leaves the write's outcome open.
-                    write.attempts -= u32::from(!reason.starts_with("UNKNOWN"));
+                    write.attempts -= u32::from(!reason.message.starts_with("UNKNOWN"));
                     Ok(Some(reason))
                 }
-                Err(Failure::Permanent(reason)) => {
+                Err(AttemptError::Permanent(reason)) => {
                     let key = key_of(&bytes[write.bytes.clone()]);
-                    Err(Failure::Permanent(format!("key {key:?}: {reason}")))
+                    Err(AttemptError::Permanent(reason.about(format!("key {key:?}"))))
                 }
             };
             true
@@ -506,7 +508,7 @@ impl WriteBatch {
 }
 
 /// Checks that `reply` acknowledges a write. A retry may find the key that its first attempt wrote.
-fn check_reply(reply: &Value, is_retry: bool) -> Result<(), Failure> {
+fn check_reply(reply: &Value, is_retry: bool) -> Result<(), AttemptError> {
     let exists = match reply {
         Value::Simple(_) | Value::Int(_) => return Ok(()),
         Value::Nil => true,
@@ -515,8 +517,8 @@ fn check_reply(reply: &Value, is_retry: bool) -> Result<(), Failure> {
     };
     match (exists, is_retry) {
         (true, true) => Ok(()),
-        (true, false) => Err(Failure::Permanent(KEY_EXISTS.into())),
-        (false, _) => Err(Failure::of(reply)),
+        (true, false) => Err(AttemptError::Permanent(KEY_EXISTS.into())),
+        (false, _) => Err(AttemptError::of(reply)),
     }
 }
 
@@ -542,7 +544,7 @@ pub(super) const PIECE_BYTES: usize = 1 << 20;
 
 /// Returns the chunk size for large values, in bytes, taking the cluster's argument limit into
 /// account.
-pub(super) fn piece_bytes(client: &mut RetryingClient<'_>) -> Result<usize, String> {
+pub(super) fn piece_bytes(client: &mut RetryingClient<'_>) -> Result<usize, Failure> {
     let reply = client.call(&["CONFIG", "GET", "proto-max-bulk-len"])?;
     let Value::Array(reply) = reply else { return Err(unexpected_reply(&reply)) };
     let taken = reply.get(1).and_then(|value| match value {
@@ -577,8 +579,8 @@ mod tests {
     /// the connection. Returns the result of the load, and the final fence.
     fn run_load(
         mut answer: impl FnMut(&str, &mut u64) -> Option<&'static str> + Send,
-        load: impl FnOnce(&mut Writer<'_>) -> Result<(), String>,
-    ) -> (Result<(), String>, u64) {
+        load: impl FnOnce(&mut Writer<'_>) -> Result<(), Failure>,
+    ) -> (Result<(), Failure>, u64) {
         let mut fence = 8;
         let mut node = |_, args: &[Vec<u8>]| {
             let line = String::from_utf8(args.join(&b' ')).unwrap();
@@ -632,7 +634,7 @@ mod tests {
         let (loaded, _) = run_load(answer, |writer| {
             ["new", "old"].iter().try_for_each(|key| writer.write(&["SET", key, "v", "NX"]))
         });
-        assert!(loaded.is_err_and(|error| error.contains(KEY_EXISTS)));
+        assert!(loaded.is_err_and(|error| error.message.contains(KEY_EXISTS)));
     }
 
     #[test]

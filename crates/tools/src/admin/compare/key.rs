@@ -17,6 +17,7 @@
 
 use crate::admin::load::KEY_TOO_LONG;
 use crate::admin::retry::Request;
+use crate::output::Failure;
 use quorate_commands::is_same_hyperloglog;
 use quorate_resp::Value;
 use std::collections::{BTreeMap, BTreeSet};
@@ -69,7 +70,7 @@ pub(super) enum Stop {
     /// Only the source has the key, and Quorate lacks its type or rejects its name.
     Unsupported(Difference),
     /// A side sent an error or an unexpected reply.
-    Failed(String),
+    Failed(Failure),
 }
 
 /// The replies of both sides to one round.
@@ -485,7 +486,7 @@ fn check_errors(replies: Replies<'_>) -> Result<(), Stop> {
     });
     let concerns_key = |error: &str| KEY_ERRORS.iter().any(|start| error.starts_with(start));
     match errors.into_iter().flatten().find(|error| !concerns_key(error)) {
-        Some(error) => Err(Stop::Failed(error.to_owned())),
+        Some(error) => Err(Stop::Failed(Failure::from_reply(error))),
         None if errors == [None, None] => Ok(()),
         None => Err(differs("reply", errors.map(|error| error.unwrap_or("a value").to_owned()))),
     }
@@ -634,7 +635,7 @@ fn show(reply: &Value) -> String {
 }
 
 fn unexpected(reply: &Value) -> Stop {
-    Stop::Failed(format!("unexpected reply {}", show(reply)))
+    Stop::Failed(format!("unexpected reply {}", show(reply)).into())
 }
 
 fn at(replies: &[Value], index: usize) -> Result<&Value, Stop> {
@@ -701,7 +702,7 @@ mod tests {
         match outcome {
             Ok(true) => "unfinished".into(),
             Ok(false) => "equal".into(),
-            Err(Stop::Failed(reason)) => format!("failed: {reason}"),
+            Err(Stop::Failed(reason)) => format!("failed: {}", reason.message),
             Err(Stop::Differs(one) | Stop::Unsupported(one)) => {
                 format!("{}: {}", one.subject, one.found.join(" / "))
             }

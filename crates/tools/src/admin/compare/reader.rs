@@ -4,6 +4,7 @@ use super::key::property;
 use crate::admin::retry::{Request, RetryingClient, is_transient};
 use crate::admin::source::{parse_info, parse_time};
 use crate::admin::{Cluster, unexpected_reply};
+use crate::output::Failure;
 use quorate_resp::Value;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -30,7 +31,7 @@ impl Reader<'_> {
         &mut self,
         database: u64,
         mut requests: Vec<Request>,
-    ) -> Result<Vec<Value>, String> {
+    ) -> Result<Vec<Value>, Failure> {
         // Select the database every time, because the connection may be new.
         requests.insert(0, request(&[b"SELECT", database.to_string().as_bytes()]));
         // The time since this connection was last used must not count towards the timeout.
@@ -39,17 +40,19 @@ impl Reader<'_> {
             let mut replies = match self.client.call_once(&requests) {
                 Ok(replies) => replies,
                 Err(lost) => {
-                    self.client.back_off(&lost)?;
+                    self.client.back_off(lost)?;
                     continue;
                 }
             };
             let errors = || replies.iter().filter_map(error_of);
             if errors().any(|error| error.starts_with("MOVED ") || error.starts_with("ASK ")) {
                 let remedy = "compare again when the Redis Cluster is stable";
-                return Err(format!("{}: a slot has moved or is moving: {remedy}", self.name));
+                return Err(
+                    format!("{}: a slot has moved or is moving: {remedy}", self.name).into()
+                );
             }
             if let Some(error) = errors().find(|error| is_transient(error)) {
-                self.client.back_off(&format!("{}: {error}", self.name))?;
+                self.client.back_off(Failure::from_reply(error).about(self.name))?;
                 continue;
             }
             return match replies.remove(0) {
@@ -65,7 +68,7 @@ impl Reader<'_> {
         &mut self,
         database: u64,
         mut requests: Vec<Request>,
-    ) -> Result<(Vec<Value>, i64), String> {
+    ) -> Result<(Vec<Value>, i64), Failure> {
         requests.push(request(&[b"TIME"]));
         let mut replies = self.read(database, requests)?;
         let time = replies.pop().unwrap_or(Value::Nil);
@@ -79,7 +82,7 @@ impl Reader<'_> {
         &mut self,
         database: u64,
         cursor: &mut Option<Vec<u8>>,
-    ) -> Result<Option<Vec<Vec<u8>>>, String> {
+    ) -> Result<Option<Vec<Vec<u8>>>, Failure> {
         let Some(at) = cursor.take() else { return Ok(None) };
         let mut replies =
             self.read(database, vec![request(&[b"SCAN", &at, b"COUNT", SCAN_COUNT])])?;
@@ -100,7 +103,7 @@ impl Reader<'_> {
         &mut self,
         database: u64,
         keys: Vec<Vec<u8>>,
-    ) -> Result<Vec<Vec<u8>>, String> {
+    ) -> Result<Vec<Vec<u8>>, Failure> {
         let requests = keys.iter().map(|key| request(&[b"EXISTS", key])).collect();
         let mut missing = Vec::new();
         for (key, reply) in keys.into_iter().zip(self.read(database, requests)?) {
@@ -113,7 +116,7 @@ impl Reader<'_> {
     }
 
     /// Returns the number of keys in a database.
-    pub(super) fn size(&mut self, database: u64) -> Result<u64, String> {
+    pub(super) fn size(&mut self, database: u64) -> Result<u64, Failure> {
         match &self.read(database, vec![request(&[b"DBSIZE"])])?[..] {
             [Value::Int(keys)] => Ok(keys.unsigned_abs()),
             other => Err(self.failed("DBSIZE", other)),
@@ -121,7 +124,7 @@ impl Reader<'_> {
     }
 
     /// Returns the number of keys in each database that has any.
-    pub(super) fn key_counts(&mut self) -> Result<Vec<(u64, u64)>, String> {
+    pub(super) fn key_counts(&mut self) -> Result<Vec<(u64, u64)>, Failure> {
         let count = |(name, fields): (String, String)| {
             let keys = fields.split(',').find_map(|field| field.strip_prefix("keys="))?;
             Some((name.strip_prefix("db")?.parse().ok()?, keys.parse().ok()?))
@@ -130,7 +133,7 @@ impl Reader<'_> {
     }
 
     /// Returns the fields of one section of `INFO`.
-    pub(super) fn info(&mut self, section: &str) -> Result<BTreeMap<String, String>, String> {
+    pub(super) fn info(&mut self, section: &str) -> Result<BTreeMap<String, String>, Failure> {
         match self.call(&["INFO", section])? {
             Value::Bulk(text) => Ok(parse_info(&text)),
             other => Err(self.failed("INFO", &[other])),
@@ -139,13 +142,13 @@ impl Reader<'_> {
 
     /// Returns whether the server knows a command. The command must require arguments, so that this
     /// probe does not execute it.
-    pub(super) fn has_command(&mut self, name: &str) -> Result<bool, String> {
+    pub(super) fn has_command(&mut self, name: &str) -> Result<bool, Failure> {
         let reply = self.call(&[name])?;
         Ok(!error_of(&reply).is_some_and(|error| error.starts_with(UNKNOWN_COMMAND)))
     }
 
     /// Returns whether a database exists. A Redis Cluster has only database 0.
-    pub(super) fn has_database(&mut self, database: u64) -> Result<bool, String> {
+    pub(super) fn has_database(&mut self, database: u64) -> Result<bool, Failure> {
         match self.call(&["SELECT", &database.to_string()])? {
             Value::Simple(_) => Ok(true),
             Value::Error(error) if database > 0 && error.starts_with("ERR") => Ok(false),
@@ -154,7 +157,7 @@ impl Reader<'_> {
     }
 
     /// Returns the code of each function library, by name. Redis has none before version 7.
-    pub(super) fn libraries(&mut self) -> Result<BTreeMap<Vec<u8>, Vec<u8>>, String> {
+    pub(super) fn libraries(&mut self) -> Result<BTreeMap<Vec<u8>, Vec<u8>>, Failure> {
         let library = |row: &Value| {
             let Value::Array(row) = row else { return None };
             match (property(row, "library_name")?, property(row, "library_code")?) {
@@ -171,14 +174,14 @@ impl Reader<'_> {
         libraries.ok_or_else(|| self.failed("FUNCTION LIST", &[reply]))
     }
 
-    fn call(&mut self, args: &[&str]) -> Result<Value, String> {
+    fn call(&mut self, args: &[&str]) -> Result<Value, Failure> {
         self.client.record_progress();
         self.client.call(args)
     }
 
-    fn failed(&self, command: &str, replies: &[Value]) -> String {
+    fn failed(&self, command: &str, replies: &[Value]) -> Failure {
         let reply = replies.first().unwrap_or(&Value::Nil);
-        format!("{}: {command}: {}", self.name, unexpected_reply(reply))
+        unexpected_reply(reply).about(format!("{}: {command}", self.name))
     }
 }
 

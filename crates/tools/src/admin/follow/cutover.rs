@@ -23,6 +23,7 @@ use super::{SLOTS_MOVED, SWAP_ATTEMPTS, Stop};
 use crate::admin::source::SourceOptions;
 use crate::admin::{Cluster, call, show, unexpected_reply};
 use crate::link::Link;
+use crate::output::{Failure, Reword};
 use clap::Args;
 use quorate_config::duration::parse_duration;
 use quorate_resp::Value;
@@ -65,7 +66,7 @@ struct Cutover<'a> {
 }
 
 /// Performs the cut-over, and reports that clients can switch.
-pub(in crate::admin) fn run(cluster: &Cluster, options: &CutoverOptions) -> Result<(), String> {
+pub(in crate::admin) fn run(cluster: &Cluster, options: &CutoverOptions) -> Result<(), Failure> {
     let topology = Topology::discover(&options.source)?;
     let timeout = options.timeout;
     let links = topology.shards.iter().map(|shard| shard.primary.link(REQUEST_TIMEOUT));
@@ -89,11 +90,11 @@ pub(in crate::admin) fn run(cluster: &Cluster, options: &CutoverOptions) -> Resu
         true => "clients that switched after an earlier run must stay with the cluster",
         false => "do not switch the clients",
     };
-    cutover.dry_run().map_err(|reason| {
+    cutover.dry_run().reword(|reason| {
         format!("{reason}; {clients}. This run's pause ends within {} s", TRIAL_PAUSE.as_secs())
     })?;
     // `finish` reads the offsets again, so it does not matter if the first pause has run out.
-    cutover.pause(pause).and_then(|()| cutover.finish(TRIAL_PAUSE)).map_err(|reason| {
+    cutover.pause(pause).and_then(|()| cutover.finish(TRIAL_PAUSE)).reword(|reason| {
         format!(
             "{reason}; {clients}. The source may stay paused for {} s: run `cutover` again or, if \
              no client has switched, run CLIENT UNPAUSE on each of its primaries",
@@ -101,7 +102,9 @@ pub(in crate::admin) fn run(cluster: &Cluster, options: &CutoverOptions) -> Resu
         )
     })?;
     if paused_at.elapsed() >= pause {
-        return Err(format!("the pause ran out during the cut-over; {clients}: run it again"));
+        return Err(
+            format!("the pause ran out during the cut-over; {clients}: run it again").into()
+        );
     }
     show(&format!(
         "clients can switch: the cluster has all writes, {} ms after the source was paused\n\
@@ -114,7 +117,7 @@ pub(in crate::admin) fn run(cluster: &Cluster, options: &CutoverOptions) -> Resu
 
 impl Cutover<'_> {
     /// Waits until the lag is small, so that the pause is short.
-    fn approach(&mut self, timeout: Duration) -> Result<(), String> {
+    fn approach(&mut self, timeout: Duration) -> Result<(), Failure> {
         let (begun, mut accepted) = (Instant::now(), LAG_STEP);
         loop {
             let round = Instant::now();
@@ -127,7 +130,7 @@ impl Cutover<'_> {
     }
 
     /// Makes the checks of `finish` in a short pause, so that a failure rarely leaves a long one.
-    fn dry_run(&mut self) -> Result<(), String> {
+    fn dry_run(&mut self) -> Result<(), Failure> {
         self.pause(TRIAL_PAUSE)?;
         let stored = self.catch_up(TRIAL_PAUSE)?;
         self.check_primaries()?;
@@ -138,7 +141,7 @@ impl Cutover<'_> {
     }
 
     /// Waits for lag zero, stops the follower, and resumes expiry and clients' writes.
-    fn finish(&mut self, timeout: Duration) -> Result<(), String> {
+    fn finish(&mut self, timeout: Duration) -> Result<(), Failure> {
         for _ in 0..SWAP_ATTEMPTS {
             let stored = self.catch_up(timeout)?;
             self.check_primaries()?;
@@ -161,7 +164,7 @@ impl Cutover<'_> {
     }
 
     /// Fails if slots have moved, or if a shard has a primary other than the connected one.
-    fn check_primaries(&mut self) -> Result<(), String> {
+    fn check_primaries(&mut self) -> Result<(), Failure> {
         let addresses = |topology: &Topology| -> Vec<String> {
             topology.shards.iter().map(|shard| shard.primary.to_string()).collect()
         };
@@ -174,7 +177,7 @@ impl Cutover<'_> {
     }
 
     /// Waits until the cluster has all writes that the source has now. Returns the checkpoints.
-    fn catch_up(&mut self, timeout: Duration) -> Result<Vec<Checkpoint>, String> {
+    fn catch_up(&mut self, timeout: Duration) -> Result<Vec<Checkpoint>, Failure> {
         let begun = Instant::now();
         let mut heads = self.links.iter_mut().map(Head::read).collect::<Result<Vec<_>, _>>()?;
         let mut reached = Vec::new();
@@ -182,12 +185,12 @@ impl Cutover<'_> {
             loop {
                 let (stored, source) = (self.target.checkpoint(shard)?, link.address());
                 let behind = shortfall(stored.as_ref(), head, self.topology.layout);
-                let Some(behind) = behind.map_err(|reason| format!("{source}: {reason}"))? else {
+                let Some(behind) = behind.reword(|reason| format!("{source}: {reason}"))? else {
                     reached.extend(stored);
                     break;
                 };
                 if begun.elapsed() >= timeout {
-                    return Err(format!("{source}: {behind}; is `admin follow` running?"));
+                    return Err(format!("{source}: {behind}; is `admin follow` running?").into());
                 }
                 std::thread::sleep(POLL_INTERVAL);
                 // The source takes a new replication ID when its first replica attaches.
@@ -199,15 +202,11 @@ impl Cutover<'_> {
         Ok(reached)
     }
 
-    fn pause(&mut self, duration: Duration) -> Result<(), String> {
+    fn pause(&mut self, duration: Duration) -> Result<(), Failure> {
         let request = ["CLIENT", "PAUSE", &duration.as_millis().to_string(), "WRITE"];
         self.links.iter_mut().try_for_each(|link| match call(link, &request)? {
             Value::Simple(_) => Ok(()),
-            other => Err(format!(
-                "{} rejects CLIENT PAUSE WRITE ({}): stop its writers, and pass --no-pause",
-                link.address(),
-                unexpected_reply(&other)
-            )),
+            other => Err(unexpected_reply(&other)).reword(|reason| format!("{} rejects CLIENT PAUSE WRITE ({reason}): stop its writers, and pass --no-pause", link.address())),
         })
     }
 }
@@ -220,7 +219,7 @@ fn parse_pause(text: &str) -> Result<Duration, String> {
 
 /// Fails if a Sentinel monitors the server. The pause blocks the Sentinel's `PUBLISH`, and the
 /// `PING`s behind it, so the Sentinel would promote a replica that accepts writes again.
-fn check_no_sentinel(link: &mut Link, pause: Duration) -> Result<(), String> {
+fn check_no_sentinel(link: &mut Link, pause: Duration) -> Result<(), Failure> {
     let reply = call(link, &["PUBSUB", "NUMSUB", "__sentinel__:hello"])?;
     let source = link.address();
     match &reply {
@@ -230,12 +229,9 @@ fn check_no_sentinel(link: &mut Link, pause: Duration) -> Result<(), String> {
              pause: run `SENTINEL SET name down-after-milliseconds {}` on every Sentinel, and pass \
              --ignore-sentinel",
             2 * pause.as_millis()
-        )),
-        other => Err(format!(
-            "cannot check whether Sentinel monitors {source} ({}): grant +pubsub|numsub, or pass \
-             --ignore-sentinel if none does",
-            unexpected_reply(other)
-        )),
+        ).into()),
+        other => Err(unexpected_reply(other)).reword(|reason| format!("cannot check whether Sentinel monitors {source} ({reason}): grant +pubsub|numsub, or pass \
+             --ignore-sentinel if none does")),
     }
 }
 
@@ -247,7 +243,7 @@ fn shortfall(
     stored: Option<&Checkpoint>,
     head: &Head,
     layout: u32,
-) -> Result<Option<String>, String> {
+) -> Result<Option<String>, Failure> {
     if !head.is_primary {
         return Err("the server is a replica: give the URL of its primary".into());
     }

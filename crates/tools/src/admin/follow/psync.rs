@@ -12,6 +12,7 @@
 use super::Stop;
 use super::checkpoint::{Checkpoint, Phase};
 use super::spool::SpoolWriter;
+use crate::output::{Failure, FailureKind, Reword};
 use quorate_resp::encode_request;
 use quorate_transport::dial::Channel;
 use quorate_transport::socket::blocking::TcpStream;
@@ -73,7 +74,7 @@ pub(super) fn handshake(
         false => send(channel, &["PSYNC", "?", "-1"])?,
     }
     let line = read_line(channel)?;
-    let invalid = |line: &str| Stop::Fatal(format!("unexpected reply to PSYNC: {line:?}"));
+    let invalid = |line: &str| Stop::Fatal(format!("unexpected reply to PSYNC: {line:?}").into());
     match line.split(' ').collect::<Vec<_>>()[..] {
         ["+CONTINUE"] if is_resuming => Ok(Resync::Partial { history: checkpoint.history.clone() }),
         ["+CONTINUE", id] if is_resuming && id.len() == ID_BYTES => {
@@ -87,11 +88,13 @@ pub(super) fn handshake(
                 (_, Some(length)) => {
                     SnapshotEnd::Length(length.parse().map_err(|_| invalid(&header))?)
                 }
-                _ => return Err(Stop::Disconnected(format!("the snapshot failed: {header}"))),
+                _ => {
+                    return Err(Stop::Disconnected(format!("the snapshot failed: {header}").into()));
+                }
             };
             Ok(Resync::Full { history: id.into(), offset, end })
         }
-        [code, ..] if TRANSIENT_ERRORS.contains(&code) => Err(Stop::Disconnected(line)),
+        [code, ..] if TRANSIENT_ERRORS.contains(&code) => Err(Stop::Disconnected(line.into())),
         _ if line.starts_with('-') => Err(refusal(&line)),
         _ => Err(invalid(&line)),
     }
@@ -106,18 +109,16 @@ pub(super) fn probe(channel: &mut (impl Read + Write)) -> Result<(), Stop> {
     match read_line(channel)? {
         line if !line.starts_with('-') || line.contains("not an integer") => Ok(()),
         line if TRANSIENT_ERRORS.iter().any(|code| line.starts_with(code)) => {
-            Err(Stop::Disconnected(line))
+            Err(Stop::Disconnected(line.into()))
         }
         line => Err(refusal(&line)),
     }
 }
 
 fn refusal(line: &str) -> Stop {
-    Stop::Fatal(format!(
-        "the source refuses PSYNC ({}): grant its user +psync +replconf, or copy the data with \
-         `quorate admin copy URL`",
-        line.trim_start_matches('-').trim_end()
-    ))
+    let failure = Failure::from_reply(line.trim_start_matches('-').trim_end());
+    Stop::Fatal(failure.reword(|reason| format!("the source refuses PSYNC ({reason}): grant its user +psync +replconf, or copy the data with \
+         `quorate admin copy URL`")))
 }
 
 /// Copies the source's bytes to the spool until the connection fails or the spool is abandoned.
@@ -162,11 +163,11 @@ fn is_timeout(error: &io::Error) -> bool {
 }
 
 fn lost(error: io::Error) -> Stop {
-    Stop::Disconnected(match error.kind() {
+    Stop::Disconnected(FailureKind::Unreachable.with(match error.kind() {
         ErrorKind::UnexpectedEof => "the source closed the connection".into(),
         _ if is_timeout(&error) => "the source is silent".into(),
         _ => error.to_string(),
-    })
+    }))
 }
 
 fn send(channel: &mut impl Write, args: &[&str]) -> Result<(), Stop> {
@@ -244,7 +245,9 @@ mod tests {
             assert!(matches!(resume(reply), Err(Stop::Disconnected(_))), "{reply}");
         }
         let refusal = resume("-ERR unknown command 'PSYNC'\r\n");
-        assert!(matches!(refusal, Err(Stop::Fatal(reason)) if reason.contains("admin copy")));
+        assert!(
+            matches!(refusal, Err(Stop::Fatal(reason)) if reason.message.contains("admin copy"))
+        );
         assert!(matches!(resume("+FULLRESYNC x\r\n"), Err(Stop::Fatal(_))));
     }
 }

@@ -11,7 +11,7 @@ use crate::admin::load::{Loader, OnExisting};
 use crate::admin::progress::{Progress, Unit};
 use crate::admin::selection::Selection;
 use crate::admin::{Cluster, Node, unexpected_reply};
-use crate::output;
+use crate::output::{self, Failure};
 use quorate_base::ids::TABLES;
 use quorate_base::slots::slot_of;
 use quorate_resp::Value;
@@ -52,7 +52,7 @@ impl<'a> ShardFollower<'a> {
     }
 
     /// Follows the shard until the cut-over.
-    pub(super) fn run(mut self) -> Result<(), String> {
+    pub(super) fn run(mut self) -> Result<(), Failure> {
         let (mut progressed_at, mut reported) = (Instant::now(), String::new());
         loop {
             let before = self.checkpoint.sequence;
@@ -71,13 +71,13 @@ impl<'a> ShardFollower<'a> {
                 (_, Stop::Disconnected(reason))
                     if progressed_at.elapsed() < self.shared.timeout =>
                 {
-                    if reason != reported {
-                        output::eprint_line(&format!("{source}: {reason}; reconnecting"));
-                        reported = reason;
+                    if reason.message != reported {
+                        output::eprint_line(&format!("{source}: {}; reconnecting", reason.message));
+                        reported = reason.message;
                     }
                     std::thread::sleep(RECONNECT_DELAY);
                 }
-                (_, stop) => return Err(format!("{source}: {}", stop.reason())),
+                (_, stop) => return Err(stop.reason().about(source)),
             }
         }
     }
@@ -227,7 +227,7 @@ impl<'a> ShardFollower<'a> {
     }
 
     /// Returns the next cursor and one page of a table's keys.
-    fn scan(&mut self, table: u64, cursor: &[u8]) -> Result<(Vec<u8>, Vec<Vec<u8>>), String> {
+    fn scan(&mut self, table: u64, cursor: &[u8]) -> Result<(Vec<u8>, Vec<Vec<u8>>), Failure> {
         let reply = self.target.call(table, &[&b"SCAN"[..], cursor, b"COUNT", b"4000"])?;
         let Value::Array(page) = &reply else { return Err(unexpected_reply(&reply)) };
         let [Value::Bulk(cursor), Value::Array(keys)] = &page[..] else {
@@ -247,10 +247,13 @@ impl<'a> ShardFollower<'a> {
         let (mut units_max, mut prepared) = (BATCH_COMMANDS_MAX, None);
         loop {
             let start = self.checkpoint.position;
-            let at = |reason| Stop::Fatal(format!("stopped at offset {}: {reason}", start.offset));
+            let at = |reason: Failure| {
+                Stop::Fatal(reason.about(format!("stopped at offset {}", start.offset)))
+            };
             if prepared.is_none() {
                 fill(&mut buffer, reader, BATCH_BYTES_MAX)?;
-                prepared = next_batch(&buffer, start, units_max, is_shard).map_err(at)?;
+                prepared = next_batch(&buffer, start, units_max, is_shard)
+                    .map_err(|reason| at(reason.into()))?;
             }
             let Some(batch) = prepared.take() else {
                 if buffer.len() >= UNIT_BYTES_MAX {
@@ -308,10 +311,10 @@ impl<'a> ShardFollower<'a> {
             self.commit(self.checkpoint.next(), &Commands::default())?;
             match self.target.call(0, request) {
                 // `FUNCTION DELETE` is being repeated, or another shard has sent it too.
-                Err(error) if error == "ERR Library not found" => {}
+                Err(error) if error.message == "ERR Library not found" => {}
                 Err(error) => {
                     let name = String::from_utf8_lossy(&request[0]).to_uppercase();
-                    return Err(Stop::Rejected(format!("cannot apply {name}: {error}")));
+                    return Err(Stop::Rejected(error.about(format!("cannot apply {name}"))));
                 }
                 Ok(_) => {}
             }
@@ -329,7 +332,10 @@ impl<'a> ShardFollower<'a> {
         if batch.messages.count > 0
             && let Err(reason) = self.target.send_once(&batch.messages)
         {
-            output::eprint_line(&format!("pub/sub messages may have been lost: {reason}"));
+            output::eprint_line(&format!(
+                "pub/sub messages may have been lost: {}",
+                reason.message
+            ));
         }
         Ok(())
     }

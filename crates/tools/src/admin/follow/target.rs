@@ -7,6 +7,7 @@ use super::stream::Commands;
 use crate::admin::retry::{Request, RetryingClient, is_transient};
 use crate::admin::tables::first_tables;
 use crate::admin::{Cluster, unexpected_reply};
+use crate::output::{Failure, Reword};
 use quorate_commands::checkpoint::STALE;
 use quorate_commands::settings::READ_ONLY;
 use quorate_resp::{Limits, Value};
@@ -33,11 +34,11 @@ pub(super) struct Target<'a> {
 enum Outcome {
     Committed,
     /// The transaction may or may not have been committed.
-    Retry(String),
+    Retry(Failure),
     /// A checkpoint did not have the expected value.
     Stale,
     /// The transaction was rolled back, because of the command at this index if there is one.
-    Rejected(Option<usize>, String),
+    Rejected(Option<usize>, Failure),
 }
 
 impl<'a> Target<'a> {
@@ -46,24 +47,24 @@ impl<'a> Target<'a> {
     }
 
     /// Sends an idempotent command to a table, and returns its reply. An error reply is an error.
-    pub(super) fn call(&mut self, table: u64, args: &[impl AsRef<[u8]>]) -> Result<Value, String> {
+    pub(super) fn call(&mut self, table: u64, args: &[impl AsRef<[u8]>]) -> Result<Value, Failure> {
         self.client.call_in(table, args)
     }
 
     /// Sends commands once. Returns the first error reply, or the reason that replies are missing.
-    pub(super) fn send_once(&mut self, commands: &Commands) -> Result<(), String> {
+    pub(super) fn send_once(&mut self, commands: &Commands) -> Result<(), Failure> {
         let replies = self.exchange(commands)?;
-        first_error(&replies).map_or(Ok(()), |(_, error)| Err(error.to_owned()))
+        first_error(&replies).map_or(Ok(()), |(_, error)| Err(Failure::from_reply(error)))
     }
 
     /// Returns a shard's checkpoint, or `None` if it has never been written.
-    pub(super) fn checkpoint(&mut self, shard: usize) -> Result<Option<Checkpoint>, String> {
+    pub(super) fn checkpoint(&mut self, shard: usize) -> Result<Option<Checkpoint>, Failure> {
         match self.call(0, &["CLUSTER", "CHECKPOINT", &shard.to_string()])? {
             Value::Bulk(text) if text.is_empty() => Ok(None),
             Value::Bulk(text) => {
                 let text = String::from_utf8_lossy(&text);
                 Checkpoint::parse(&text).map(Some).ok_or_else(|| {
-                    format!("checkpoint {shard} is unreadable ({text:?}): set it to \"\"")
+                    format!("checkpoint {shard} is unreadable ({text:?}): set it to \"\"").into()
                 })
             }
             other => Err(unexpected_reply(&other)),
@@ -71,7 +72,10 @@ impl<'a> Target<'a> {
     }
 
     /// Returns the checkpoints of the first `shards` shards.
-    pub(super) fn checkpoints(&mut self, shards: usize) -> Result<Vec<Option<Checkpoint>>, String> {
+    pub(super) fn checkpoints(
+        &mut self,
+        shards: usize,
+    ) -> Result<Vec<Option<Checkpoint>>, Failure> {
         (0..shards).map(|shard| self.checkpoint(shard)).collect()
     }
 
@@ -89,7 +93,7 @@ impl<'a> Target<'a> {
         loop {
             match self.attempt(&queue) {
                 Outcome::Committed => return Ok(()),
-                Outcome::Retry(reason) => self.client.back_off(&reason)?,
+                Outcome::Retry(reason) => self.client.back_off(reason)?,
                 Outcome::Stale => {
                     // An earlier attempt, whose reply was lost, may have replaced the checkpoint.
                     let Some(Swap { shard, new, .. }) = swaps.first() else { return Ok(()) };
@@ -99,7 +103,9 @@ impl<'a> Target<'a> {
                 Outcome::Rejected(index, error) => {
                     let command = index.and_then(|index| queue.describe(index));
                     let command = command.unwrap_or_else(|| "the transaction".into());
-                    return Err(Stop::Rejected(format!("the cluster rejects {command}: {error}")));
+                    return Err(Stop::Rejected(
+                        error.about(format!("the cluster rejects {command}")),
+                    ));
                 }
             }
         }
@@ -119,19 +125,19 @@ impl<'a> Target<'a> {
 
     /// Interprets the loss of the connection that carried `queue`. A node closes the connection
     /// after a request that exceeds its limits, so a retry would fail in the same way.
-    fn explain_loss(&mut self, queue: &Commands, lost: String) -> Outcome {
+    fn explain_loss(&mut self, queue: &Commands, lost: Failure) -> Outcome {
         if let Some(limit) = self.argument_bytes_max()
             && let Some(at) = queue.position(|argv| argv.from(0).any(|arg| arg.len() > limit))
         {
             let error = format!("an argument is longer than {limit} bytes: raise limits.value");
-            return Outcome::Rejected(Some(at), error);
+            return Outcome::Rejected(Some(at), error.into());
         }
         // A node does not report this limit, so the default is only a hint.
         let limit = Limits::default().argv;
         match queue.position(|argv| argv.len() > limit).and_then(|at| queue.describe(at)) {
-            Some(command) => Outcome::Retry(format!(
-                "{lost}; {command} has more than {limit} arguments: check limits.arguments"
-            )),
+            Some(command) => Outcome::Retry(lost.reword(|lost| {
+                format!("{lost}; {command} has more than {limit} arguments: check limits.arguments")
+            })),
             None => Outcome::Retry(lost),
         }
     }
@@ -148,8 +154,8 @@ impl<'a> Target<'a> {
 
     /// Sends commands once on the current connection, and returns their replies. After an error,
     /// the next request goes to another node.
-    fn exchange(&mut self, commands: &Commands) -> Result<Vec<Value>, String> {
-        let replies: Result<Vec<Value>, String> = self
+    fn exchange(&mut self, commands: &Commands) -> Result<Vec<Value>, Failure> {
+        let replies: Result<Vec<Value>, Failure> = self
             .client
             .send_encoded(&commands.bytes)
             .and_then(|()| (0..commands.count).map(|_| self.client.receive()).collect());
@@ -161,41 +167,42 @@ impl<'a> Target<'a> {
 
     /// Revokes the writes that snapshot loads have sent so far. The load of another shard repeats
     /// them, but that of a replaced follower cannot.
-    pub(super) fn revoke_loads(&mut self) -> Result<(), String> {
+    pub(super) fn revoke_loads(&mut self) -> Result<(), Failure> {
         crate::admin::fence::end_all_epochs(self.cluster, &mut self.client)
     }
 
     /// Makes all nodes reject the writes of other clients.
-    pub(super) fn reject_writes(&mut self) -> Result<(), String> {
+    pub(super) fn reject_writes(&mut self) -> Result<(), Failure> {
         self.call(0, &["CONFIG", "SET", READ_ONLY, "yes"]).map(drop)
     }
 
     /// Suspends expiry and eviction in all strong tables.
-    pub(super) fn hold(&mut self) -> Result<(), String> {
+    pub(super) fn hold(&mut self) -> Result<(), Failure> {
         self.set_hold("HOLD")
     }
 
     /// Leaves the cluster to its clients: resumes expiry and eviction, and allows writes.
-    pub(super) fn release(&mut self) -> Result<(), String> {
+    pub(super) fn release(&mut self) -> Result<(), Failure> {
         self.set_hold("UNHOLD")?;
         self.call(0, &["CONFIG", "RESET", READ_ONLY]).map(drop)
     }
 
-    fn set_hold(&mut self, verb: &str) -> Result<(), String> {
+    fn set_hold(&mut self, verb: &str) -> Result<(), Failure> {
         let mut tables = first_tables(self.cluster);
         tables.try_for_each(|table| self.call(table, &["CLUSTER", verb, HOLD]).map(drop))
     }
 
     /// Fails if an operator has removed the hold or allowed writes, because the keys may no longer
     /// be a copy of the source.
-    pub(super) fn check_hold(&mut self) -> Result<(), String> {
+    pub(super) fn check_hold(&mut self) -> Result<(), Failure> {
         for table in first_tables(self.cluster) {
             let holds = self.call(table, &["CLUSTER", "HOLDS"])?;
             if !matches!(holds, Value::Array(names) if names.contains(&Value::Bulk(HOLD.into()))) {
                 return Err(format!(
                     "the hold '{HOLD}' was removed from table {table}, so keys may have expired: \
                      start again with `follow --force`"
-                ));
+                )
+                .into());
             }
         }
         match self.call(0, &["CONFIG", "GET", READ_ONLY])? {
@@ -203,7 +210,8 @@ impl<'a> Target<'a> {
             _ => Err(format!(
                 "the setting {READ_ONLY} was turned off, so clients may have written: start again \
                  with `follow --force`"
-            )),
+            )
+            .into()),
         }
     }
 }
@@ -226,8 +234,8 @@ fn outcome(replies: &[Value]) -> Outcome {
 fn failure(index: Option<usize>, error: &str) -> Outcome {
     match error {
         STALE => Outcome::Stale,
-        _ if is_transient(error) => Outcome::Retry(error.into()),
-        _ => Outcome::Rejected(index, error.into()),
+        _ if is_transient(error) => Outcome::Retry(Failure::from_reply(error)),
+        _ => Outcome::Rejected(index, Failure::from_reply(error)),
     }
 }
 
@@ -274,7 +282,8 @@ mod tests {
 
     #[test]
     fn rejection_names_the_command() {
-        let rejected = |text: &str| Err(Stop::Rejected(format!("the cluster rejects {text}")));
+        let rejected =
+            |text: &str| Err(Stop::Rejected(format!("the cluster rejects {text}").into()));
         let any = Checkpoint::new(1, 0);
         assert_eq!(commit(&["*2\r\n+OK\r\n-ERR no\r\n"], &any), rejected("INCR \"a\": ERR no"));
         assert_eq!(commit(&["-EXECABORT\r\n"], &any), rejected("the transaction: EXECABORT"));

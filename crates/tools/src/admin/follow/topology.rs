@@ -4,6 +4,7 @@ use super::checkpoint::layout;
 use super::{SLOTS_MOVED, Stop};
 use crate::admin::source::{Shard, Source, SourceOptions, info};
 use crate::link::Link;
+use crate::output::Failure;
 use std::time::Duration;
 
 /// The timeout for a request to the source, other than `PSYNC`.
@@ -21,10 +22,12 @@ pub(super) struct Topology {
 }
 
 impl Topology {
-    pub(super) fn discover(options: &SourceOptions) -> Result<Topology, String> {
+    pub(super) fn discover(options: &SourceOptions) -> Result<Topology, Failure> {
         let seed = options.source()?;
         if let Some(database @ 1..) = seed.database {
-            return Err(format!("all databases are followed: remove /{database} from the URL"));
+            return Err(
+                format!("all databases are followed: remove /{database} from the URL").into()
+            );
         }
         let (shards, is_cluster) = (seed.shards()?, seed.server()?.is_cluster);
         let mut topology = Topology { seed, is_cluster, layout: layout(&shards), shards };
@@ -54,7 +57,7 @@ impl Topology {
 
     /// Fails if a slot has moved or is moving. Each shard's stream is applied independently, so the
     /// old shard's deletion of a moved key could follow the new shard's write.
-    pub(super) fn check_slots(&mut self) -> Result<(), String> {
+    pub(super) fn check_slots(&mut self) -> Result<(), Failure> {
         self.refresh().map_err(Stop::reason)?;
         for Shard { primary, .. } in self.shards.iter().filter(|_| self.is_cluster) {
             if primary.has_moving_slots()? {
@@ -74,7 +77,7 @@ pub(super) struct Head {
 }
 
 impl Head {
-    pub(super) fn read(link: &mut Link) -> Result<Head, String> {
+    pub(super) fn read(link: &mut Link) -> Result<Head, Failure> {
         let mut fields = info(link, "replication")?;
         let offset = fields.get("master_repl_offset").and_then(|offset| offset.parse().ok());
         Ok(Head {
