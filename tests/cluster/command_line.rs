@@ -9,7 +9,9 @@ use std::io::{BufRead, BufReader, Write};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::time::Duration;
 use tempfile::TempDir;
+use tokio::time::Instant;
 
 const SECRET: &str = "s3cret-Pa55";
 
@@ -93,6 +95,37 @@ fn one_url_reaches_all_nodes_and_no_error_prints_its_password() {
         let (code, _, err) = run(args);
         assert!(code == Some(2) && !err.contains(SECRET), "{args:?}: {err}");
     }
+}
+
+#[test]
+fn tools_use_the_first_host_of_a_url_that_answers() {
+    let mut cluster = Cluster::start();
+    let [first, second] = [1, 2].map(|id| format!("127.0.0.1:{}", cluster.ports(id).client));
+    assert_eq!(cluster.connect(2).call(&format!("ACL SETUSER ann on >{SECRET} ~* +@all")), "OK");
+    // Ten frozen hosts in a row would take 30 seconds if each had to time out.
+    let frozen = format!("{first},").repeat(5).replace(',', ",127.0.0.1:1,");
+    let url = format!("redis://ann:{SECRET}@{frozen}{frozen}{second}/3");
+    let short = format!("redis://ann:{SECRET}@{first},{second}");
+    cluster.pause(1);
+    eventually("the other nodes serve", TIMEOUT, || {
+        (run(&["client", "-u", &short, "config", "set", "timeout", "0"]).1 == "OK\n").then_some(())
+    });
+    let begun = Instant::now();
+    assert!(run(&["client", "-u", &url, "client", "info"]).1.contains(" db=3 "));
+    assert!(begun.elapsed() < Duration::from_secs(15), "{:?}", begun.elapsed());
+    let (code, json) = run_json(&["status", "--url", &short]);
+    assert!(code == 3 && json["nodes"][2]["status"]["node"] == 3, "{json}");
+
+    cluster.kill(1);
+    assert_eq!(level(&run_json(&["doctor", "--url", &short]).1, "clocks"), "ok");
+    let (code, _, err) =
+        run(&["bench", "--url", &short, "--requests", "10", "--clients", "1", "--threads", "1"]);
+    assert_eq!(code, Some(0), "{err}");
+    let wrong = short.replace(SECRET, "wrong");
+    assert_eq!(run(&["status", "--url", &wrong]).0, Some(5));
+    assert!(run(&["client", "-u", &wrong, "ping"]).2.contains("WRONGPASS"));
+    let (code, _, err) = run(&["status", "--url", &format!("redis://{first},127.0.0.1:1")]);
+    assert!(code == Some(4) && err.contains(&first) && err.contains("other addresses"), "{err}");
 }
 
 #[test]

@@ -393,7 +393,7 @@ impl Cluster {
         for node in self.nodes.iter().filter(|node| node.status.is_some()) {
             match call(&mut node.link()?, args)? {
                 Value::Int(number) => replies.push((node.id, number)),
-                other => return Err(unexpected_reply(&other).about(format!("node {}", node.id,))),
+                other => return Err(unexpected_reply(&other).about(format!("node {}", node.id))),
             }
         }
         Ok(replies)

@@ -3,11 +3,10 @@
 //! With `--csv`, a row is written at the end of each second, so a run can be watched live and an
 //! interrupted run keeps its data. The summary covers the whole run after the warm-up.
 
-use super::login::{Endpoint, Login};
+use super::login::Login;
 use super::output;
 use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser};
 use quorate_config::duration::{parse_duration, parse_timeout};
-use quorate_config::host_and_port;
 use quorate_loadgen::keys::Distribution;
 use quorate_loadgen::operations::{ACCOUNTS_MAX, Audit};
 use quorate_loadgen::requests::{KEY_SIZE_MIN, KEYS_MAX, Kind, Mix, Pattern, Preset, Workload};
@@ -337,16 +336,20 @@ impl Bench {
         if self.threads > self.clients {
             return Err(BenchError::Threads { threads: self.threads, clients: self.clients });
         }
-        let (targets, login) = match self.target.as_slice() {
+        let (targets, dialler) = match self.target.as_slice() {
             [] => {
                 let endpoint = self.login.endpoint(self.host.as_deref(), self.port);
-                let Endpoint { host, port, login, .. } = endpoint.map_err(BenchError::Login)?;
-                (vec![host_and_port(&host, port)], login)
+                let endpoint = endpoint.map_err(BenchError::Login)?;
+                let dialler = endpoint.login.dialler().map_err(BenchError::Login)?;
+                let link = endpoint.choose(&dialler);
+                (
+                    vec![link.map_err(|error| BenchError::Login(error.to_string()))?.address()],
+                    dialler,
+                )
             }
-            targets => (targets.to_vec(), self.login.clone()),
+            targets => (targets.to_vec(), self.login.dialler().map_err(BenchError::Login)?),
         };
-        let load =
-            Load { dialler: login.dialler().map_err(BenchError::Login)?, ..self.load(targets) };
+        let load = Load { dialler, ..self.load(targets) };
         let (keys, is_bank) = (load.workload.keys, load.workload.is_bank());
         if is_bank && !(2..=ACCOUNTS_MAX).contains(&keys) {
             return Err(BenchError::Accounts(keys));

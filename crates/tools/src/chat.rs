@@ -34,8 +34,8 @@ const PRESENCE: &str = "presence";
 #[derive(Debug, Parser)]
 #[command(name = "quorate chat", disable_version_flag = true)]
 struct Chat {
-    /// Any node, as redis://USER:PASSWORD@HOST:PORT or rediss:// for TLS [default: QUORATE_URL, or
-    /// a local cluster or server on its default port]
+    /// Any nodes, as redis://USER:PASSWORD@HOST:PORT,HOST:PORT or rediss:// for TLS [default:
+    /// QUORATE_URL, or a local cluster or server on its default port]
     #[arg(long, value_name = "URL", conflicts_with = "config")]
     url: Option<String>,
     /// Cluster configuration file, which lists the nodes to connect to

@@ -8,8 +8,7 @@
 mod print;
 mod shell;
 
-use super::link::Link;
-use super::login::{Endpoint, Login, prompt_password};
+use super::login::{Login, prompt_password};
 use super::output::{self, FailureKind};
 use clap::{ArgAction, ArgMatches, CommandFactory, FromArgMatches, Parser};
 use print::Style;
@@ -87,8 +86,8 @@ pub fn command() -> clap::Command {
 }
 
 impl ShellOptions {
-    /// Returns the link to the server, and the table to select.
-    fn link(&self) -> Result<(Link, u32), String> {
+    /// Returns a session that has not connected yet.
+    fn shell(&self, style: Style) -> Result<Shell, String> {
         if self.argv.first().is_some_and(|word| word.to_string_lossy().contains("://")) {
             return Err("a URL is not a command: pass it with -u".into());
         }
@@ -103,9 +102,10 @@ impl ShellOptions {
             true => Some(prompt_password()?),
             false => self.pass.clone().map(OsString::into_encoded_bytes),
         };
-        let Endpoint { host, port, table, login } =
+        let endpoint =
             Login { password, ..self.login.clone() }.endpoint(self.host.as_deref(), self.port)?;
-        Ok((Link::new(host, port, login.dialler()?), self.table.or(table).unwrap_or(0)))
+        let (dialler, table) = (endpoint.login.dialler()?, self.table.or(endpoint.table));
+        Ok(Shell::new(endpoint, dialler, table.unwrap_or(0), self.resp3, style))
     }
 }
 
@@ -117,8 +117,8 @@ pub fn run(matches: &ArgMatches) -> ExitCode {
     };
     let bare = options.raw || !(options.no_raw || io::stdout().is_terminal());
     let style = if bare { Style::Raw } else { Style::Terminal };
-    let mut shell = match options.link() {
-        Ok((link, table)) => Shell::new(link, table, options.resp3, style),
+    let mut shell = match options.shell(style) {
+        Ok(shell) => shell,
         Err(problem) => return FailureKind::Usage.with(problem).report(),
     };
     let outcome = if !options.argv.is_empty() {

@@ -3,12 +3,13 @@
 use crate::link::{Link, LinkError};
 use crate::url::Url;
 use clap::Args;
-use quorate_config::{Config, Encryption, Node, Secret};
+use quorate_config::{Config, Encryption, Node, Secret, host_and_port};
 use quorate_resp::Value;
 use quorate_transport::dial::Dialler;
 use quorate_transport::tls::{Authorities, Identity, TlsClient};
 use std::io::{self, IsTerminal};
 use std::path::PathBuf;
+use std::sync::mpsc;
 use std::time::Duration;
 
 const PASSWORD_VARIABLE: &str = "QUORATE_PASSWORD";
@@ -21,17 +22,86 @@ const DEFAULT_PORTS: [u16; 4] = [7001, 7002, 7003, 6379];
 /// The timeout for each step of probing a default port.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// One server's address, and the means of logging in to it.
+/// The time for which one of several hosts may stay silent before the next is tried as well.
+const STAGGER: Duration = Duration::from_millis(500);
+
+/// The timeout for each step of asking one of several hosts whether it is up.
+const PING_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The addresses of a server or of a cluster's nodes, and the means of logging in.
 #[derive(Clone, Debug)]
-pub struct Endpoint {
-    /// The host name or address.
-    pub host: String,
-    /// The client port.
-    pub port: u16,
+pub(crate) struct Endpoint {
+    /// The hosts and their client ports, in order of preference. There is at least one.
+    pub addresses: Vec<(String, u16)>,
     /// The table that the URL names.
     pub table: Option<u32>,
     /// The options, completed from the URL.
     pub login: Login,
+}
+
+impl Endpoint {
+    /// Runs `ask` for each address in order, until an answer satisfies `is_usable`. Returns the
+    /// answers in order of arrival, so a usable one is the last.
+    ///
+    /// A silent host delays the next by only [`STAGGER`]. Its thread is left to time out.
+    pub(crate) fn ask_in_turn<T: Send + 'static>(
+        &self,
+        ask: impl FnOnce(String, u16) -> T + Clone + Send + 'static,
+        is_usable: impl Fn(&T) -> bool,
+    ) -> Vec<T> {
+        if let [(host, port)] = &self.addresses[..] {
+            return vec![ask(host.clone(), *port)];
+        }
+        let (sender, receiver) = mpsc::sync_channel(self.addresses.len());
+        let mut answers = Vec::new();
+        for (host, port) in self.addresses.iter().cloned() {
+            let (ask, sender) = (ask.clone(), sender.clone());
+            let attempt = move || drop(sender.send(ask(host, port)));
+            if std::thread::Builder::new().spawn(attempt.clone()).is_err() {
+                attempt();
+            }
+            answers.extend(receiver.recv_timeout(STAGGER));
+            if answers.last().is_some_and(&is_usable) {
+                return answers;
+            }
+        }
+        drop(sender);
+        while !answers.last().is_some_and(&is_usable)
+            && let Ok(answer) = receiver.recv()
+        {
+            answers.push(answer);
+        }
+        answers
+    }
+
+    /// Returns an unconnected link to the first host that answers `PING`, or else to one that
+    /// replies with an error such as `LOADING`. A single host is not asked.
+    pub(crate) fn choose(&self, dialler: &Dialler) -> Result<Link, LinkError> {
+        if let [(host, port)] = &self.addresses[..] {
+            return Ok(Link::new(host.clone(), *port, dialler.clone()));
+        }
+        let dialler = dialler.clone();
+        let ping = move |host: String, port| {
+            let mut link =
+                Link::new(host.clone(), port, dialler.clone()).with_timeout(PING_TIMEOUT);
+            link.connect_timeout = PING_TIMEOUT;
+            let sent = link.connect().and_then(|()| link.send(&[b"PING".to_vec()]));
+            (Link::new(host, port, dialler), sent.and_then(|()| link.receive()))
+        };
+        // A user without the permission for `PING` may still run other commands.
+        let is_up =
+            |reply: &Value| !matches!(reply, Value::Error(error) if !error.starts_with("NOPERM "));
+        let answers = self.ask_in_turn(ping, |(_, reply)| reply.as_ref().is_ok_and(is_up));
+        // After a rejection, the caller's own attempt reports the reason.
+        let ranked = answers.into_iter().filter_map(|(link, reply)| match reply {
+            Ok(reply) => Some((1 + u8::from(is_up(&reply)), link)),
+            Err(error) => error.rejection().map(|_| (0, link)),
+        });
+        ranked.max_by_key(|(rank, _)| *rank).map(|(_, link)| link).ok_or_else(|| {
+            let all = self.addresses.iter().map(|(host, port)| host_and_port(host, *port));
+            LinkError::Connect(Vec::from_iter(all).join(","), io::Error::other("no host responds"))
+        })
+    }
 }
 
 // No doc comment here: clap would use it as the description of the role.
@@ -39,8 +109,8 @@ pub struct Endpoint {
 #[derive(Clone, Default, Args)]
 #[command(next_help_heading = "Access")]
 pub struct Login {
-    /// Any node, as redis://USER:PASSWORD@HOST:PORT or rediss:// for TLS [default: QUORATE_URL, or
-    /// a local cluster or server on its default port]
+    /// Any nodes, as redis://USER:PASSWORD@HOST:PORT,HOST:PORT or rediss:// for TLS [default:
+    /// QUORATE_URL, or a local cluster or server on its default port]
     #[arg(id = "cluster_url", long = "url", value_name = "URL", global = true)]
     pub url: Option<String>,
     /// User to log in as; "default" if only a password is given
@@ -79,17 +149,25 @@ impl Login {
         self.url.clone().or_else(|| std::env::var(URL_VARIABLE).ok().filter(|url| !url.is_empty()))
     }
 
-    /// Returns the server to connect to. Separate options take precedence over the parts of a URL.
+    /// Returns the servers to connect to. Separate options take precedence over the parts of a URL.
     ///
     /// With a `host` or a `port`, the URL of the environment is ignored, so that its password goes
     /// to no other server. Without any port, this [probes](Login::probe) the default ones.
-    pub fn endpoint(&self, host: Option<&str>, port: Option<u16>) -> Result<Endpoint, String> {
+    pub(crate) fn endpoint(
+        &self,
+        host: Option<&str>,
+        port: Option<u16>,
+    ) -> Result<Endpoint, String> {
         let url =
             if host.is_some() || port.is_some() { self.url.clone() } else { self.given_url() };
         let Some(url) = url.as_deref().map(Url::parse).transpose()? else {
             let host = host.unwrap_or("127.0.0.1").to_owned();
             let port = port.map_or_else(|| self.probe(&host), Ok)?;
-            return Ok(Endpoint { host, port, table: None, login: self.clone() });
+            return Ok(Endpoint {
+                addresses: vec![(host, port)],
+                table: None,
+                login: self.clone(),
+            });
         };
         let login = Login {
             user: self.user.clone().or((!url.user.is_empty()).then_some(url.user)),
@@ -98,8 +176,11 @@ impl Login {
             cacert: self.cacert.clone().or(url.cacert),
             ..self.clone()
         };
-        let (host, port) = (host.map_or(url.host, str::to_owned), port.unwrap_or(url.port));
-        Ok(Endpoint { host, port, table: url.database, login })
+        let overridden =
+            |(url_host, url_port)| (host.map_or(url_host, str::to_owned), port.unwrap_or(url_port));
+        let mut addresses = Vec::from_iter(url.addresses.into_iter().map(overridden));
+        addresses.dedup();
+        Ok(Endpoint { addresses, table: url.database, login })
     }
 
     /// Returns the first default port that is open, and skips a Redis server that reveals itself.

@@ -1,11 +1,11 @@
-//! Finds the nodes of a cluster, from one node's URL or from a configuration file.
+//! Finds the nodes of a cluster, from a URL with some of them or from a configuration file.
 //!
 //! The cluster map takes precedence in both cases, because nodes may have joined or left since the
 //! file was written.
 
 use super::{Cluster, Connect, Node, call, unexpected_reply};
 use crate::link::{Link, LinkError};
-use crate::login::{Endpoint, Login, client_port, is_from_another_server};
+use crate::login::{Login, client_port, is_from_another_server};
 use crate::output::{self, Failure, FailureKind};
 use quorate_config::Config;
 use quorate_console::health::numbered;
@@ -215,17 +215,7 @@ impl Cluster {
     /// Through a tunnel, these addresses may lead nowhere, or to another cluster on this machine.
     /// Such a member counts as down, except that the URL itself still reaches the first node.
     fn from_url(login: &Login) -> Result<Cluster, Failure> {
-        let Endpoint { host, port, login, .. } = login.endpoint(None, None).map_err(usage)?;
-        let dialler = login.dialler().map_err(usage)?;
-        let mut seed = Node { host, client: port, dialler, ..Node::default() };
-        seed.refresh_status();
-        let status = match (seed.status.take(), &seed.failure) {
-            (Some(status), _) => status,
-            (None, Some(failure)) if failure.kind != FailureKind::Unreachable => {
-                return Err(failure.clone());
-            }
-            (None, _) => return Err(unreachable(&[seed])),
-        };
+        let (mut seed, status) = find_seed(login)?;
         let map = status.map.ok_or_else(|| "the node reports no cluster map".to_owned())?;
         let id = status.cluster_id.clone().map(OnceLock::from).unwrap_or_default();
         seed.expected = Some(Arc::new(ExpectedCluster { seed: seed.clone(), id }));
@@ -328,6 +318,28 @@ impl Cluster {
     }
 }
 
+/// Returns the first node of the URL that reports its status. A node that has not joined its cluster
+/// is the last choice, because it cannot identify the other members.
+fn find_seed(login: &Login) -> Result<(Node, StatusPage), Failure> {
+    let endpoint = login.endpoint(None, None).map_err(usage)?;
+    let dialler = endpoint.login.dialler().map_err(usage)?;
+    let ask = move |host, client| {
+        let mut node = Node { host, client, dialler, ..Node::default() };
+        node.refresh_status();
+        node
+    };
+    let has_joined = |node: &Node| node.status.as_ref().is_some_and(|own| own.cluster_id.is_some());
+    let mut asked = endpoint.ask_in_turn(ask, has_joined);
+    for node in asked.iter_mut().rev() {
+        if let Some(status) = node.status.take() {
+            return Ok((node.clone(), status));
+        }
+    }
+    let mut failures = asked.iter().filter_map(|node| node.failure.as_ref());
+    let rejection = failures.find(|failure| failure.kind != FailureKind::Unreachable);
+    Err(rejection.cloned().unwrap_or_else(|| unreachable(&asked)))
+}
+
 fn is_loopback(host: &str) -> bool {
     host == "localhost" || host.parse().is_ok_and(|address: IpAddr| address.is_loopback())
 }
@@ -339,8 +351,8 @@ fn usage(problem: String) -> Failure {
 fn unreachable(nodes: &[Node]) -> Failure {
     let causes = nodes.iter().filter_map(|node| Some(&*node.failure.as_ref()?.message));
     FailureKind::Unreachable.with(format!(
-        "no node is reachable: {}; start the cluster, or name a running node with --url or \
-         QUORATE_URL",
+        "no node is reachable: {}; if nodes run at other addresses, list them in --url or \
+         QUORATE_URL, as in redis://HOST:PORT,HOST:PORT; otherwise check these nodes and the network",
         Vec::from_iter(causes).join("; ")
     ))
 }

@@ -276,7 +276,7 @@ impl SavedFile {
                     return Err(format!("the file on node {} is truncated", self.node).into());
                 }
                 Value::Bulk(chunk) => (offset, chunk),
-                other => return Err(unexpected_reply(&other).about(format!("node {}", self.node,))),
+                other => return Err(unexpected_reply(&other).about(format!("node {}", self.node))),
             };
         }
         Ok(self.last.1.clone())

@@ -156,7 +156,7 @@ impl Cluster {
                 Ok(Value::Error(error)) if error.starts_with("ERR ") => {
                     return Err(format!("{}{doubt}", &error[4..]).into());
                 }
-                Ok(other) => unexpected_reply(&other).about(format!("node {}", node.id,)),
+                Ok(other) => unexpected_reply(&other).about(format!("node {}", node.id)),
                 Err(error) => error.about(format!("node {}", node.id)),
             };
             if is_sent {

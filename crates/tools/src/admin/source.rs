@@ -59,8 +59,13 @@ impl fmt::Debug for SourceOptions {
 impl SourceOptions {
     /// Parses the URL and loads the password and certificates, without connecting.
     pub(super) fn source(&self) -> Result<Source, Failure> {
-        let Url { is_tls, user, password, host, port, database, .. } =
+        let Url { is_tls, user, password, addresses, database, .. } =
             Url::parse(&self.url).map_err(|problem| FailureKind::Usage.with(problem))?;
+        let Ok([(host, port)]) = <[_; 1]>::try_from(addresses) else {
+            return Err(FailureKind::Usage.with(
+                "the source's URL must name one host: for a Redis Cluster, any node will do",
+            ));
+        };
         let password = match &self.source_password_file {
             Some(file) => Some(Secret::File(file.clone()).read().map_err(|e| e.to_string())?),
             None => password.or_else(|| Secret::Env(PASSWORD_VARIABLE.into()).read().ok()),

@@ -2,8 +2,10 @@
 
 use super::print::{Style, print};
 use crate::link::{Link, LinkError};
+use crate::login::Endpoint;
 use crate::output;
 use quorate_resp::Value;
+use quorate_transport::dial::Dialler;
 use std::io::{self, Write};
 
 /// The outcome of an input line, which determines whether the client continues.
@@ -29,6 +31,8 @@ enum Replies {
 /// A client session with a server.
 #[derive(Debug)]
 pub(super) struct Shell {
+    endpoint: Endpoint,
+    dialler: Dialler,
     link: Link,
     style: Style,
     resp3: bool,
@@ -42,9 +46,17 @@ pub(super) struct Shell {
 
 impl Shell {
     /// Creates a session that starts in `table`.
-    pub(super) fn new(link: Link, table: u32, resp3: bool, style: Style) -> Shell {
+    pub(super) fn new(
+        endpoint: Endpoint,
+        dialler: Dialler,
+        table: u32,
+        resp3: bool,
+        style: Style,
+    ) -> Shell {
+        let (host, port) = endpoint.addresses[0].clone();
+        let link = Link::new(host, port, dialler.clone());
         let (queuing, replies) = (None, Replies::All);
-        Shell { link, style, resp3, table, queuing, replies, failed: false }
+        Shell { endpoint, dialler, link, style, resp3, table, queuing, replies, failed: false }
     }
 
     /// Returns whether any command returned an error or could not be completed. If so, the client
@@ -98,6 +110,7 @@ impl Shell {
     /// Connects, then selects the protocol version and the table. Unlike redis-cli, this
     /// disconnects if the server refuses either: `-n 16 FLUSHDB` must not flush table 0.
     fn handshake(&mut self) -> Result<(), LinkError> {
+        self.link = self.endpoint.choose(&self.dialler)?;
         self.link.connect()?;
         let hello = ["HELLO".into(), "3".into()];
         let select = ["SELECT".into(), self.table.to_string()];

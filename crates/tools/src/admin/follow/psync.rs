@@ -89,7 +89,9 @@ pub(super) fn handshake(
                     SnapshotEnd::Length(length.parse().map_err(|_| invalid(&header))?)
                 }
                 _ => {
-                    return Err(Stop::Disconnected(format!("the snapshot failed: {header}").into()));
+                    return Err(Stop::Disconnected(
+                        format!("the snapshot failed: {header}").into(),
+                    ));
                 }
             };
             Ok(Resync::Full { history: id.into(), offset, end })
