@@ -19,7 +19,7 @@ mod supervisor;
 
 use clap::Command;
 use quorate_tools::output::{Failure, FailureKind};
-use quorate_tools::{admin, bench, certs, chat, client, init, output, url};
+use quorate_tools::{admin, bench, certs, chat, client, init, output};
 use std::ffi::OsString;
 use std::process::ExitCode;
 
@@ -152,7 +152,7 @@ fn report_usage(failure: &Failure, wants_json: bool) -> ExitCode {
         // The exit code reports the failure even if this is lost.
         let _ = output::print_line(&format!("{json:#}"));
     } else {
-        output::eprint_line(url::redact(&failure.message).trim_end());
+        output::eprint_line(quorate_logging::redact(&failure.message).trim_end());
     }
     ExitCode::from(failure.kind as u8)
 }

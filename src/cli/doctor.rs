@@ -133,6 +133,10 @@ impl Doctor {
         let mut nodes =
             config.nodes().iter().filter(|node| own.as_ref().is_none_or(|own| own == *node));
         nodes.try_for_each(|node| config.check_protection(node, &users))?;
+        if let Some(archive) = &config.archive {
+            quorate_archive::store::reject_credentials(&archive.url)
+                .map_err(|error| Error::Config(format!("archive: {error}")))?;
+        }
         let (name, count) = (config.cluster(), config.nodes().len());
         let summary = format!("{} is valid: cluster '{name}', {count} nodes", file.display());
         findings.ok("configuration", summary);

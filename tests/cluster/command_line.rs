@@ -410,3 +410,63 @@ fn url_does_not_reach_a_cluster_that_takes_over_its_address() {
     assert!(code == Some(1) && shown.contains("not a member"), "{shown}");
     assert_eq!(cluster.connect(1).call("EXISTS foreign"), "1");
 }
+
+#[test]
+fn credentials_in_a_location_are_rejected_without_being_repeated() {
+    let cluster = Cluster::new(1);
+    for url in [
+        format!("s3://key:a/{SECRET}@bucket/path"),
+        format!("s3://key:{SECRET}/bucket"),
+        format!("az://container/path?sig={SECRET}"),
+        format!("https://host/path#{SECRET}"),
+        format!("s3:/key:{SECRET}@bucket"),
+        format!("account.example/container?sig={SECRET}"),
+    ] {
+        let yaml = format!("{}archive: {{ url: '{url}' }}\n", cluster.yaml("leaky", 1));
+        let file = cluster.write("leaky.yaml", &yaml);
+        for args in [
+            &["node", "--id", "1", "--config", text(&file)][..],
+            &["doctor", "--config", text(&file)],
+            &["admin", "history", &url],
+        ] {
+            let (code, out, err) = run(args);
+            let output = out + &err;
+            assert!(code != Some(0) && output.contains("without a login"), "{args:?}: {output}");
+            assert!(!output.contains(SECRET), "{args:?}: {output}");
+        }
+    }
+}
+
+#[test]
+fn credentials_in_an_endpoint_reach_neither_the_log_nor_the_bundle() {
+    let endpoint = format!("127.0.0.1:1?sig={SECRET}");
+    let mut history = Command::new(binary());
+    history.args(["admin", "history", "az://container"]).env("AZURE_STORAGE_ENDPOINT", endpoint);
+    let err = history.env("AZURE_STORAGE_ACCOUNT_NAME", "account").output().unwrap().stderr;
+    let err = String::from_utf8_lossy(&err);
+    assert!(err.contains("$AZURE_STORAGE_ENDPOINT") && !err.contains(SECRET), "{err}");
+
+    for variable in ["AWS_ENDPOINT", "AWS_PROXY_URL"] {
+        let (mut cluster, dir) = (Cluster::new(1), TempDir::new().unwrap());
+        let yaml = cluster.yaml(cluster.name(), 1) + "archive: { url: 's3://bucket' }\n";
+        cluster.write("cluster.yaml", &yaml);
+        cluster.spawn_customised(1, |node| {
+            node.envs([
+                ("AWS_ENDPOINT", "http://127.0.0.1:1"),
+                ("AWS_ALLOW_HTTP", "true"),
+                ("AWS_SKIP_SIGNATURE", "true"),
+                ("QUORATE_LOG_LEVEL", "debug"),
+                (variable, &format!("http://ann:{SECRET}@127.0.0.1:1")),
+            ]);
+        });
+        cluster.wait_log(1, &["Error performing"]);
+        let (url, bundle) =
+            (format!("redis://127.0.0.1:{}", cluster.ports(1).client), dir.path().join("bundle"));
+        let report = run_json(&["doctor", "--url", &url, "--bundle", text(&bundle)]).1;
+        let bundle = fs::read_to_string(bundle).unwrap();
+        assert!(bundle.contains("Error performing"), "{bundle}");
+        for output in [bundle, report.to_string(), cluster.log(1)] {
+            assert!(!output.contains(SECRET), "{output}");
+        }
+    }
+}

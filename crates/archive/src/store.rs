@@ -11,6 +11,7 @@ use object_store::local::LocalFileSystem;
 use object_store::path::Path;
 use object_store::{ClientConfigKey, ObjectStore, ObjectStoreExt, PutMode, RetryConfig};
 use quorate_base::archive::ArchiveStatus;
+use quorate_logging::redact;
 use std::os::unix::fs::DirBuilderExt;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -76,6 +77,7 @@ impl Store for RetryingStore {
 /// # Errors
 /// Fails if the URL or the variables are invalid. No request is sent yet.
 pub fn open(url: &str) -> Result<Box<dyn Store>> {
+    reject_credentials(url)?;
     let invalid = |problem: String| ArchiveError::Usage(format!("{url}: {problem}"));
     if let Some(directory) = directory(url) {
         std::fs::metadata(directory).map_err(|error| invalid(error.to_string()))?;
@@ -147,7 +149,36 @@ fn needs_signed_body(builder: &AmazonS3Builder) -> bool {
 /// # Errors
 /// As for [`open`].
 pub fn check(url: &str) -> Result<()> {
-    if directory(url).is_some() { Ok(()) } else { open(url).map(drop) }
+    if directory(url).is_some() { reject_credentials(url) } else { open(url).map(drop) }
+}
+
+/// Checks that a location has no login and no query, so that logs and messages may quote it. No
+/// store would use either.
+///
+/// # Errors
+/// Fails with a message that does not repeat the location.
+pub fn reject_credentials(url: &str) -> Result<()> {
+    let has_credentials = match directory(url) {
+        // A URL whose scheme was forgotten looks like a directory.
+        Some(path) => {
+            path.split_once('?').is_some_and(|(_, query)| query.contains('='))
+                || !path.starts_with(['/', '.']) && path.contains(':') && path.contains('@')
+        }
+        None => {
+            let rest = url.split_once(":/").unwrap_or_default().1.trim_start_matches('/');
+            let bucket = rest.split('/').next().unwrap_or_default();
+            url.contains(['@', '?', '#']) || bucket.contains([':', ';', '='])
+        }
+    };
+    match has_credentials {
+        true => Err(ArchiveError::Usage(
+            "the location must be a directory or SCHEME://BUCKET/PATH, without a login, port or \
+             query: pass credentials in variables such as AWS_SECRET_ACCESS_KEY or \
+             AZURE_STORAGE_SAS_TOKEN, and a server's address in AWS_ENDPOINT"
+                .into(),
+        )),
+        false => Ok(()),
+    }
 }
 
 /// Like [`open`], but first creates a missing directory.
@@ -155,6 +186,7 @@ pub fn check(url: &str) -> Result<()> {
 /// # Errors
 /// As for [`open`], or if the directory cannot be created.
 pub fn open_for_writing(url: &str) -> Result<Box<dyn Store>> {
+    reject_credentials(url)?;
     if let Some(directory) = directory(url) {
         let create = || {
             create_private(directory)?;
@@ -257,14 +289,33 @@ impl Store for Objects {
 }
 
 impl From<object_store::Error> for ArchiveError {
-    /// Drops the query of each URL in the message, because Azure's access tokens are passed there.
+    /// Removes the credentials, because the message reaches the log and the status.
     fn from(error: object_store::Error) -> ArchiveError {
-        let text = error.to_string();
-        let words = text.split_whitespace().map(|word| {
-            word.split_once('?').filter(|(url, _)| url.contains("://")).map_or(word, |(url, _)| url)
+        let variables = std::env::vars_os().filter_map(|(name, value)| {
+            Some((name.into_string().ok()?, value.into_string().ok()?))
         });
-        ArchiveError::Unavailable(words.take(100).collect::<Vec<_>>().join(" "))
+        let text = redact(&hide_variables(error.to_string(), variables));
+        ArchiveError::Unavailable(Vec::from_iter(text.split_whitespace().take(100)).join(" "))
     }
+}
+
+/// Replaces the value of each cloud variable that may hold a secret with the variable's name. The
+/// library quotes a malformed endpoint, and a server's error may quote a token of the request.
+fn hide_variables(mut text: String, variables: impl Iterator<Item = (String, String)>) -> String {
+    /// The minimum length in bytes of a hidden value. A shorter one would match ordinary words.
+    const SECRET_BYTES_MIN: usize = 8;
+    for (name, value) in variables {
+        let is_cloud = ["AWS_", "AZURE_", "GOOGLE_"].iter().any(|cloud| name.starts_with(cloud));
+        let is_key = ["KEY", "SECRET", "TOKEN"].iter().any(|word| name.contains(word));
+        let is_secret = is_key && !name.ends_with("_FILE") || value.contains(['@', '?', '=']);
+        if is_cloud && is_secret {
+            let query = value.split_once('?').unwrap_or_default().1;
+            for secret in [&value, query].into_iter().filter(|one| one.len() >= SECRET_BYTES_MIN) {
+                text = text.replace(secret, &format!("${name}"));
+            }
+        }
+    }
+    text
 }
 
 #[cfg(test)]

@@ -19,7 +19,10 @@
 
 #![forbid(unsafe_code)]
 
+mod redact;
 pub mod time;
+
+pub use redact::redact;
 
 use log::LevelFilter;
 use quorate_base::ids::{Millis, NodeId};
@@ -84,6 +87,10 @@ pub fn init(level: LevelFilter, format: Format, clock: fn() -> Millis) -> Result
     });
     fern::Dispatch::new()
         .format(move |out, message, record| {
+            // Libraries log the URLs of their requests and proxies.
+            let is_own = record.module_path().is_some_and(|path| path.starts_with("quorate"));
+            let text = if is_own { message.to_string() } else { redact(&message.to_string()) };
+            let message = &format_args!("{text}");
             let line =
                 line(format, clock().0, record.level(), NODE.get(), record.target(), message);
             out.finish(format_args!("{line}"));

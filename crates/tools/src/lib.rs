@@ -16,7 +16,7 @@
 //! | [`chat`] | The options of the example chat service |
 //! | [`client`] | A shell that prints replies as redis-cli does |
 //! | [`init`] | The files of a new, secure cluster |
-//! | [`login`], [`url`] | The address, authentication and TLS options that the tools share |
+//! | [`login`], `url` | The address, authentication and TLS options that the tools share |
 //! | [`output`] | Exit codes, and printing that does not panic on a closed pipe or a full disk |
 
 #![forbid(unsafe_code)]
@@ -30,4 +30,4 @@ pub mod init;
 mod link;
 pub mod login;
 pub mod output;
-pub mod url;
+mod url;

@@ -5,10 +5,10 @@
 //! full disk on standard output is an error, because the output is lost. `println!` and related
 //! macros panic in both cases, so clippy.toml forbids them.
 
-use crate::url::redact;
 use indicatif::MultiProgress;
 use quorate_archive::error::ArchiveError;
 use quorate_base::error::Error;
+use quorate_logging::redact;
 use quorate_transport::dial::TLS_REQUIRED;
 use std::io::{self, Write};
 use std::process::ExitCode;

@@ -91,23 +91,6 @@ fn percent_decode(text: &str) -> Vec<u8> {
     decoded
 }
 
-/// Hides the credentials of any URL in a message, such as one about a misplaced argument.
-pub fn redact(text: &str) -> String {
-    let hide_login = |line: &str| {
-        let start = line.find("://")? + "://".len();
-        Some(format!("{}***{}", &line[..start], &line[start + line[start..].rfind('@')?..]))
-    };
-    // redis-py also takes the password as a parameter.
-    let hide_parameter = |word: &str| {
-        let start = ["?password=", "&password="].iter().filter_map(|name| word.find(name)).min()?;
-        Some(format!("{}password=***{}", &word[..=start], &word[word.trim_end().len()..]))
-    };
-    let lines = text.split_inclusive('\n').map(|line| hide_login(line).unwrap_or(line.to_owned()));
-    let text = String::from_iter(lines);
-    let words = text.split_inclusive(char::is_whitespace);
-    words.map(|word| hide_parameter(word).unwrap_or(word.to_owned())).collect()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -145,14 +128,5 @@ mod tests {
             let error = Url::parse(url).unwrap_err();
             assert!(error.starts_with("invalid URL") && !error.contains("secret"), "{error}");
         }
-    }
-
-    #[test]
-    fn credentials_are_redacted() {
-        assert_eq!(redact("no 'redis://u:a@b c@h'\ns3://b\n"), "no 'redis://***@h'\ns3://b\n");
-        assert_eq!(
-            redact("no redis://h?db=1&password=pw here"),
-            "no redis://h?db=1&password=*** here"
-        );
     }
 }

@@ -1,8 +1,8 @@
 //! The results of the doctor's checks. The text of a warning or an error ends with its remedy.
 
 use quorate_base::error::Error;
+use quorate_logging::redact;
 use quorate_tools::output::{Failure, FailureKind};
-use quorate_tools::url::redact;
 use serde::Serialize;
 use std::fmt;
 
