@@ -27,6 +27,10 @@ use std::process::ExitCode;
 pub const VERSION: &str =
     concat!(env!("CARGO_PKG_VERSION"), " (commit ", env!("QUORATE_COMMIT"), ")");
 
+/// The first paragraph of the help and of the manual page.
+const ABOUT: &str =
+    "Quorate is a replicated, durable key-value store that speaks the Redis protocol";
+
 /// A mode of the binary: its name, description, options and entry point.
 struct Role {
     name: &'static str,
@@ -130,7 +134,7 @@ pub fn run(args: Vec<OsString>) -> ExitCode {
         return FailureKind::Usage.with(problem).report();
     };
     let command = match name {
-        None => (role.command)().name("quorate").bin_name("quorate").after_help(roles()),
+        None => (role.command)().name("quorate").bin_name("quorate").override_help(overview()),
         Some(_) => (role.command)().name("quorate").bin_name(format!("quorate {}", role.name)),
     };
     let wants_json = command.get_arguments().any(|option| option.get_id() == "json")
@@ -157,20 +161,27 @@ fn report_usage(failure: &Failure, wants_json: bool) -> ExitCode {
     ExitCode::from(failure.kind as u8)
 }
 
-/// Returns the whole command line as one tree, for completions and manual pages.
-fn all_roles() -> Command {
+/// Returns the whole command line as one tree, for completions, manual pages and tests.
+pub fn all_roles() -> Command {
     let role = |role: &Role| (role.command)().name(role.name);
     let status = admin::command().find_subcommand("status").cloned();
     let status = status.map(|status| status.args(admin::command().get_arguments()));
     Command::new("quorate")
-        .about(env!("CARGO_PKG_DESCRIPTION"))
+        .about(ABOUT)
         .version(env!("CARGO_PKG_VERSION"))
         .subcommands(ROLES.iter().map(role).chain(status))
         .subcommand(Command::new("version").about("Print the version"))
 }
 
-fn roles() -> String {
-    let mut text = String::from("Roles (for a role's options, run quorate help ROLE):\n");
+/// Returns the help of `quorate` without a role.
+fn overview() -> String {
+    let mut text = format!(
+        "{ABOUT}.\n\n\
+         Usage: quorate ROLE [OPTIONS]\n       \
+         quorate --role ROLE [OPTIONS]\n\n\
+         Without a role, quorate runs the role local: a cluster of three nodes for experiments.\n\n\
+         Roles (for a role's options, run quorate help ROLE):\n"
+    );
     for role in &ROLES {
         text += &format!("  {:11} {}\n", role.name, role.about);
     }

@@ -35,6 +35,8 @@ mod console;
 mod copy;
 #[path = "cluster/disks.rs"]
 mod disks;
+#[path = "cluster/documented_options.rs"]
+mod documented_options;
 #[path = "cluster/durability.rs"]
 mod durability;
 #[path = "cluster/eventual.rs"]

@@ -41,6 +41,8 @@ fn files(dir: &Path) -> Vec<(PathBuf, String)> {
 fn help_version_completions_and_manual_pages_exist() {
     for (args, expected) in [
         (&["help"][..], "Shortcuts:"),
+        (&["help", "local"], "--nodes"),
+        (&["--role", "local", "--help"], "--nodes"),
         (&["help", "admin", "restore"], "--drop-ttls"),
         (&["help", "status"], "--verify"),
         (&["version"], concat!("quorate ", env!("CARGO_PKG_VERSION"))),
@@ -48,6 +50,10 @@ fn help_version_completions_and_manual_pages_exist() {
     ] {
         let (code, out, err) = run(args);
         assert!(code == Some(0) && out.contains(expected), "{args:?}: {out}{err}");
+    }
+    for word in ["help", "--help", "-h"] {
+        let out = run(&[word]).1;
+        assert!(out.starts_with("Quorate is ") && !out.contains("--nodes"), "{out}");
     }
     let dir = TempDir::new().unwrap();
     assert_eq!(run(&["man", text(dir.path())]).0, Some(0));

@@ -430,7 +430,7 @@ fn standalone_server_explains_how_to_import_the_file_in_its_directory() {
     for verb in ["compare", "copy", "follow", "cutover"] {
         let (code, _, err) =
             run(&["admin", "--url", &format!("redis://127.0.0.1:{port}"), verb, "memcached://x"]);
-        assert!(code == Some(1) && err.contains("invalid URL"), "{verb}: {err}");
+        assert!(code == Some(2) && err.contains("invalid URL"), "{verb}: {err}");
     }
 }
 
