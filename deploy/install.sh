@@ -19,7 +19,7 @@ getent passwd quorate >/dev/null ||
 
 # The node can read its configuration and keys, but cannot change them.
 install -d -m 750 -g quorate /etc/quorate /etc/quorate/certs
-(cd etc && find . -type f -exec install -m 640 -g quorate {} /etc/quorate/{} \;)
+(cd etc && find . -type f -exec install -D -m 640 -g quorate {} /etc/quorate/{} \;)
 install -d -m 700 -o quorate -g quorate /var/lib/quorate
 [ -e /usr/lib/systemd/system/quorate@.service ] || install -D -m 644 -t /etc/systemd/system quorate@.service
 if [ -n "$archive" ]; then

@@ -93,6 +93,8 @@ mod scripts;
 mod server;
 #[path = "cluster/settings.rs"]
 mod settings;
+#[path = "cluster/sites.rs"]
+mod sites;
 #[path = "cluster/sources.rs"]
 mod sources;
 #[path = "cluster/standalone.rs"]

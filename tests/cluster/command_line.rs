@@ -1,8 +1,7 @@
 //! What an operator types: shortcuts, URLs, exit codes, confirmations, `init` and `doctor`.
 
 use crate::harness::{Cluster, Process, TIMEOUT, binary, eventually, run};
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
+use crate::sites::x509_text;
 use serde_json::{Value as Json, json};
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
@@ -174,9 +173,7 @@ fn init_writes_a_secure_cluster_that_can_grow() {
     assert_eq!(run(&["init", "--dir", text(&dir), "--add", &hosts[3]]).0, Some(0));
 
     let read = |name: &str| fs::read_to_string(dir.join(name)).unwrap().trim().to_owned();
-    let pem = read("certs/node-4.crt");
-    let der = STANDARD.decode(String::from_iter(pem.lines().filter(|line| !line.starts_with('-'))));
-    assert!(String::from_utf8_lossy(&der.unwrap()).contains("db.test"), "--name is inherited");
+    assert!(x509_text(&read("certs/node-4.crt")).contains("db.test"), "--name is inherited");
     let start = |id: usize| {
         let own = dir.join("hosts").join(&hosts[id - 1]);
         let others =

@@ -20,6 +20,11 @@ pub fn parse_duration(text: &str) -> Result<Duration, String> {
         .ok_or_else(|| format!("expected {EXPECTED}"))
 }
 
+/// Formats a duration so that [`parse_duration`] reads it again, such as `7days`.
+pub fn format_duration(duration: Duration) -> String {
+    humantime::format_duration(duration).to_string()
+}
+
 /// Like [`parse_duration`], but rejects 0.
 ///
 /// # Errors

@@ -138,12 +138,17 @@ impl Security {
 
     /// Returns the files with a node's passwords, keys and tokens.
     pub fn secret_files(&self, node: NodeId) -> Vec<PathBuf> {
+        let key = self.tls.as_ref().map(|tls| tls.identity(node)).map(|[_, key]| key);
+        self.shared_secret_files().into_iter().chain(key).collect()
+    }
+
+    /// Returns the files with the passwords, secrets and tokens that all nodes read.
+    pub fn shared_secret_files(&self) -> Vec<PathBuf> {
         let passwords = self.users.iter().flat_map(|(_, passwords)| passwords);
         let files = passwords.chain(&self.secret).chain(&self.http_token).filter_map(|secret| {
             if let Secret::File(file) = secret { Some(file.clone()) } else { None }
         });
-        let key = self.tls.as_ref().map(|tls| tls.identity(node)).map(|[_, key]| key);
-        files.chain(key).chain(self.acl_file.clone()).collect()
+        files.chain(self.acl_file.clone()).collect()
     }
 
     /// Returns whether the configuration file itself contains a secret.

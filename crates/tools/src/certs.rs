@@ -81,11 +81,11 @@ impl Certs {
         Certs { dir, config: PathBuf::new(), name, client: Vec::new(), days: DAYS }
     }
 
-    /// Adds the additional names of a node's certificate, so that later nodes also get them.
-    pub(crate) fn inherit_names(&mut self, node: &Node) {
+    /// Returns the names in a node's certificate other than its own hosts.
+    pub(crate) fn additional_names(&self, node: &Node) -> Vec<String> {
         let mut names = self.hosts_of(&format!("node-{}.crt", node.id)).unwrap_or_default();
         names.retain(|name| *name != node.host && Some(name) != node.advertise.host.as_ref());
-        self.name.extend(names);
+        names
     }
 
     fn make(&self) -> CertResult<()> {

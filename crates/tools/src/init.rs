@@ -4,22 +4,32 @@
 //! DIR/cluster.yaml, secret     the configuration, and the secret of the nodes
 //! DIR/certs/                   the CA with its key, and all certificates
 //! DIR/admin.pass, app.pass     the passwords of the two users
+//! DIR/env                      a shell script that points the tools at this cluster
 //! DIR/hosts/HOST/              the files for one host, with a script that installs them
 //! ```
 //!
 //! Only `hosts/HOST` leaves the operator's machine. It has the hashes of the passwords and its own
 //! node's key, so a stolen copy can neither issue certificates nor log in as a user.
+//!
+//! A standby gets a directory of its own. It shares the primary's CA, users and settings, so that
+//! applications can use either site. Its secret differs, so no node can join the other site.
+
+mod standby;
 
 use crate::certs::{CertResult, Certs, host_name};
+use crate::login::client_port;
 use crate::output::{self, FailureKind};
 use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser};
 use quorate_acl::password::PasswordHash;
-use quorate_config::{Config, Node, Service, host_and_port};
+use quorate_config::{ArchiveConfig, Config, Node, Service, host_and_port};
+use quorate_wal::{RealDisk, private};
+use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder, OpenOptions};
 use std::io::Write;
 use std::net::IpAddr;
+use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
-use std::path::{Path, PathBuf};
+use std::path::{Component, Path, PathBuf};
 use std::process::ExitCode;
 
 const UNIT: &str = include_str!("../../../deploy/quorate@.service");
@@ -42,6 +52,9 @@ struct Init {
     /// Add the hosts to the running cluster that an earlier run has written to --dir
     #[arg(long)]
     add: bool,
+    /// Write a standby for the cluster in this directory, with the same CA, users and settings
+    #[arg(long, value_name = "DIR", conflicts_with_all = ["add", "cluster", "archive"])]
+    standby_of: Option<PathBuf>,
     /// Name of the cluster
     #[arg(long, default_value = "quorate", value_name = "NAME", conflicts_with = "add")]
     cluster: String,
@@ -50,7 +63,7 @@ struct Init {
     #[arg(long, value_name = "URL", conflicts_with = "add")]
     archive: Option<String>,
     /// Additional name or address under which clients reach the nodes, such as a load balancer.
-    /// If omitted, added hosts get the names of the last one
+    /// If omitted, added hosts get the names of the last one. A standby also gets the primary's
     #[arg(long, value_name = "HOST", value_parser = host_name)]
     name: Vec<String>,
 }
@@ -63,7 +76,12 @@ pub fn command() -> clap::Command {
 /// Writes the files, and returns the exit code.
 pub fn run(matches: &ArgMatches) -> ExitCode {
     let init = Init::from_arg_matches(matches).unwrap_or_else(|error| error.exit());
-    let plan = match if init.add { init.plan_addition() } else { init.plan_cluster() } {
+    let plan = match &init.standby_of {
+        Some(primary) => init.plan_standby(primary),
+        None if init.add => init.plan_addition(),
+        None => init.plan_cluster(),
+    };
+    let plan = match plan {
         Ok(plan) => plan,
         Err(problem) => return FailureKind::Usage.with(problem).report(),
     };
@@ -81,8 +99,48 @@ struct Plan {
     config: Config,
     /// The id of the first new node.
     first: u16,
-    /// The names and contents of the new files with secrets.
-    secrets: Vec<(String, String)>,
+    /// The paths and contents of the new files with secrets, relative to the directory.
+    secrets: Vec<(PathBuf, Vec<u8>)>,
+    /// The site to which the hosts are added, or of which they are the standby.
+    model: Option<Site>,
+}
+
+/// The directory that an earlier run has written.
+struct Site {
+    dir: PathBuf,
+    /// The text of its `cluster.yaml`.
+    text: String,
+    /// The configuration, whose paths are still relative to `dir`.
+    config: Config,
+}
+
+impl Site {
+    /// Reads a directory, and checks that it can issue certificates.
+    fn open(dir: &Path) -> CertResult<Site> {
+        let advice = |error| format!("{error}; name a directory that `quorate init` has written");
+        let text = String::from_utf8(read_file(&dir.join("cluster.yaml")).map_err(advice)?)?;
+        read_file(&dir.join("certs/ca.key")).map_err(advice)?;
+        let config = Config::parse(&dir.join("cluster.yaml").display().to_string(), &text)?;
+        Certs::in_directory(dir.join("certs"), Vec::new()).authority(config.cluster())?;
+        Ok(Site { dir: dir.to_owned(), text, config })
+    }
+
+    /// Returns the additional names in the certificate of the last node.
+    fn names(&self) -> Vec<String> {
+        let certs = Certs::in_directory(self.dir.join("certs"), Vec::new());
+        self.config.nodes().last().map(|node| certs.additional_names(node)).unwrap_or_default()
+    }
+
+    /// Returns the variables that the operator has given the first host, such as the credentials of
+    /// the object store. The options and the secret of a node are its own.
+    fn variables(&self) -> String {
+        let file = |node: &Node| self.dir.join("hosts").join(&node.host).join("etc/options");
+        let text = self.config.nodes().first().and_then(|node| fs::read_to_string(file(node)).ok());
+        let lines = text.iter().flat_map(|text| text.lines());
+        let is_own =
+            |line: &str| line.starts_with("OPTIONS=") || line.starts_with("QUORATE_SECRET");
+        lines.filter(|line| !is_own(line)).map(|line| format!("{line}\n")).collect()
+    }
 }
 
 impl Plan {
@@ -93,29 +151,12 @@ impl Plan {
 
 impl Init {
     fn plan_cluster(&self) -> CertResult<Plan> {
-        if self.dir.symlink_metadata().is_ok() {
-            let dir = self.dir.display();
-            return Err(format!(
-                "{dir} exists: choose another --dir, or pass --add for a new host"
-            )
-            .into());
-        }
-        let mut secrets = vec![("secret".to_owned(), random_secret()?)];
+        let mut secrets = Vec::new();
         let mut text = format!("cluster: {}\ndata: /var/lib/quorate\n", quoted(&self.cluster));
-        // A host's own name often resolves to a loopback address there.
-        let addresses = self.hosts().map(|(host, _)| host.parse::<IpAddr>().ok());
-        if !addresses.clone().all(|address| address.is_some_and(|one| one.is_loopback())) {
-            let has_ipv6 = addresses.flatten().any(|address| address.is_ipv6());
-            text += if has_ipv6 { "bind: \"::\"\n" } else { "bind: 0.0.0.0\n" };
-        }
-        text += "tls: { dir: certs }\nsecret: { file: secret }\n";
+        text += "tls: { dir: certs }\n";
         if let Some(url) = &self.archive {
-            quorate_archive::store::check(url)?;
-            if quorate_archive::store::directory(url).is_some_and(|dir| !dir.starts_with('/')) {
-                return Err("--archive needs an absolute path, which all hosts share".into());
-            }
-            text += &format!("archive: {{ url: {}, key_file: archive.key }}\n", quoted(url));
-            secrets.push(("archive.key".into(), random_secret()?));
+            text += &format!("archive: {{ url: {}, key_file: archive.key }}\n", archive_url(url)?);
+            secrets.push(secret_file("archive.key", &random_secret()?));
         }
         text += "users:\n";
         for (user, rules) in USERS {
@@ -123,28 +164,68 @@ impl Init {
             let hash = PasswordHash::of(password.as_bytes()).hex();
             text += &format!("  - name: {user}\n    password: {{ sha256: \"{hash}\" }}\n");
             text += &format!("    rules: \"{rules}\"\n");
-            secrets.push((format!("{user}.pass"), password));
+            secrets.push(secret_file(&format!("{user}.pass"), &password));
         }
+        self.plan_site(text, secrets, None)
+    }
+
+    fn plan_standby(&self, primary: &Path) -> CertResult<Plan> {
+        let primary = Site::open(primary)?;
+        standby::check(&primary.config, self.hosts().map(|(host, _)| host))?;
+        let mut text = standby::shared_settings(&primary.text);
+        if let Some(archive) = &primary.config.archive {
+            let ArchiveConfig { url, retention, key_file, caches, standby: _, delay: _ } = archive;
+            text += &format!("archive:\n  url: {}\n", archive_url(url)?);
+            if let Some(file) = key_file {
+                text += &format!("  key_file: {}\n", quoted(&file.to_string_lossy()));
+            }
+            let retention = quorate_config::duration::format_duration(*retention);
+            text += &format!("  retention: {retention}\n  caches: {caches}\n  standby: true\n");
+        }
+        let mut names = Vec::from(["certs/ca.crt", "certs/ca.key"].map(PathBuf::from));
+        let passwords = USERS.map(|(user, _)| PathBuf::from(format!("{user}.pass")));
+        names.extend(passwords.into_iter().filter(|name| primary.dir.join(name).exists()));
+        let copy = |name: PathBuf| read_file(&primary.dir.join(&name)).map(|bytes| (name, bytes));
+        let secrets = names.into_iter().map(copy).collect::<Result<_, _>>()?;
+        self.plan_site(text, secrets, Some(primary))
+    }
+
+    /// Completes the configuration of a new directory with the fields that belong to its hosts.
+    fn plan_site(
+        &self,
+        mut text: String,
+        mut secrets: Vec<(PathBuf, Vec<u8>)>,
+        primary: Option<Site>,
+    ) -> CertResult<Plan> {
+        if self.dir.symlink_metadata().is_ok() {
+            let dir = self.dir.display();
+            return Err(format!(
+                "{dir} exists: choose another --dir, or pass --add for a new host"
+            )
+            .into());
+        }
+        // A host's own name often resolves to a loopback address there.
+        let addresses = self.hosts().map(|(host, _)| host.parse::<IpAddr>().ok());
+        if !addresses.clone().all(|address| address.is_some_and(|one| one.is_loopback())) {
+            let has_ipv6 = addresses.flatten().any(|address| address.is_ipv6());
+            text += if has_ipv6 { "bind: \"::\"\n" } else { "bind: 0.0.0.0\n" };
+        }
+        secrets.push(secret_file("secret", &random_secret()?));
+        text += "secret: { file: secret }\n";
         text += "# Keep this list last: `quorate init --add` appends to it.\nnodes:\n";
-        self.plan(String::new(), text, 1, secrets)
+        self.plan(String::new(), text, 1, secrets, primary)
     }
 
     fn plan_addition(&self) -> CertResult<Plan> {
-        let file = self.dir.join("cluster.yaml");
-        let unreadable = |file: &Path, error| {
-            format!("cannot read {}: {error}; --dir must come from an earlier run", file.display())
-        };
-        let earlier = fs::read_to_string(&file).map_err(|error| unreadable(&file, error))?;
-        let key = self.dir.join("certs/ca.key");
-        fs::File::open(&key).map_err(|error| unreadable(&key, error))?;
+        let site = Site::open(&self.dir)?;
         // An id is never used again. A removed node is gone from the file, but has a certificate.
         let certified = fs::read_dir(self.dir.join("certs"))?.flatten().filter_map(|entry| {
             entry.file_name().to_str()?.strip_prefix("node-")?.strip_suffix(".crt")?.parse().ok()
         });
-        let listed = Config::parse(&file.display().to_string(), &earlier)?;
-        let last = certified.chain(listed.nodes().iter().map(|node| node.id.0)).max().unwrap_or(0);
-        let newline = if earlier.ends_with('\n') { "" } else { "\n" };
-        self.plan(earlier, newline.into(), last.saturating_add(1), Vec::new())
+        let listed = site.config.nodes().iter().map(|node| node.id.0);
+        let last = certified.chain(listed).max().unwrap_or(0);
+        let newline = if site.text.ends_with('\n') { "" } else { "\n" };
+        self.plan(site.text.clone(), newline.into(), last.saturating_add(1), Vec::new(), Some(site))
     }
 
     /// Appends the hosts to the configuration, and validates the result.
@@ -153,15 +234,25 @@ impl Init {
         earlier: String,
         mut added: String,
         first: u16,
-        secrets: Vec<(String, String)>,
+        secrets: Vec<(PathBuf, Vec<u8>)>,
+        model: Option<Site>,
     ) -> CertResult<Plan> {
+        let ports = ports(model.as_ref().and_then(|site| site.config.nodes().first()));
         for (id, (host, zone)) in (first..=u16::MAX).zip(self.hosts()) {
             let zone = zone.map(|zone| format!(", zone: {}", quoted(zone))).unwrap_or_default();
-            let ports = "client: 7001, peer: 7101, http: 7201, sentinel: 7301";
             added += &format!("  - {{ id: {id}, host: {}, {ports}{zone} }}\n", quoted(host));
         }
         let config = Config::parse("the new cluster.yaml", &format!("{earlier}{added}"))?;
-        let plan = Plan { earlier, added, config, first, secrets };
+        let mut plan = Plan { earlier, added, config, first, secrets, model };
+        if let Some(site) = &plan.model {
+            for name in shared_files(&plan.config) {
+                if plan.secrets.iter().all(|(planned, _)| *planned != name) {
+                    let content = read_file(&site.dir.join(&name))
+                        .map_err(|error| format!("{error}; cluster.yaml names this file"))?;
+                    plan.secrets.extend((!self.add).then_some((name, content)));
+                }
+            }
+        }
         if plan.nodes(true).count() != self.hosts.len() {
             return Err("the list of nodes must be the last field of cluster.yaml".into());
         }
@@ -187,45 +278,61 @@ impl Init {
     fn write(&self, plan: &Plan) -> CertResult<()> {
         let (file, certs) = (self.dir.join("cluster.yaml"), self.dir.join("certs"));
         if !self.add {
-            [&self.dir, &certs, &self.dir.join("hosts")]
-                .into_iter()
-                .try_for_each(|dir| create_dir(dir))?;
             create_file(&file, b"", 0o600)?;
+            create_dir(&certs)?;
         }
         for (name, secret) in &plan.secrets {
-            create_file(&self.dir.join(name), format!("{secret}\n").as_bytes(), 0o600)?;
+            create_file(&self.dir.join(name), secret, 0o600)?;
         }
-        let mut issuer = Certs::in_directory(certs, self.name.clone());
-        if let Some(last) = plan.nodes(false).last().filter(|_| self.name.is_empty()) {
-            issuer.inherit_names(last);
+        let mut names = self.name.clone();
+        if names.is_empty() || !self.add {
+            names.extend(plan.model.iter().flat_map(Site::names));
         }
+        let issuer = Certs::in_directory(certs, names);
         let authority = issuer.authority(plan.config.cluster())?;
         for node in plan.nodes(true) {
             issuer.issue_for_node(node, &authority)?;
             self.write_host(plan, node)?;
         }
-        Ok(OpenOptions::new().append(true).open(file)?.write_all(plan.added.as_bytes())?)
+        OpenOptions::new().append(true).open(file)?.write_all(plan.added.as_bytes())?;
+        Ok(private::replace(&RealDisk, &self.dir.join("env"), self.env(plan)?.as_bytes())?)
+    }
+
+    /// Returns the script that sets `QUORATE_URL`. It reads the password from its file, and so
+    /// stays valid when that file changes.
+    fn env(&self, plan: &Plan) -> CertResult<String> {
+        let root = std::path::absolute(&self.dir)?;
+        let address = |node: &Node| {
+            let (host, port) = node.advertised(client_port(&plan.config, node).0);
+            host_and_port(host, port)
+        };
+        let addresses = Vec::from_iter(plan.config.nodes().iter().map(address)).join(",");
+        let password = shell_word(&root.join("admin.pass").to_string_lossy());
+        let encode = |byte: &u8| match byte.is_ascii_alphanumeric() || b"/.-_".contains(byte) {
+            true => char::from(*byte).to_string(),
+            false => format!("%{byte:02X}"),
+        };
+        let ca =
+            String::from_iter(root.join("certs/ca.crt").as_os_str().as_bytes().iter().map(encode));
+        let url = format!("rediss://admin:$(cat {password})@{addresses}?ssl_ca_certs={ca}");
+        Ok(format!("export QUORATE_URL=\"{url}\"\n"))
     }
 
     fn write_host(&self, plan: &Plan, node: &Node) -> CertResult<()> {
         let (dir, id) = (self.dir_of(node), node.id);
-        for name in ["", "etc", "etc/certs"] {
-            create_dir(&dir.join(name))?;
-        }
-        let mut copied = vec!["secret".to_owned(), "certs/ca.crt".into()];
-        copied.extend(["crt", "key"].map(|end| format!("certs/node-{id}.{end}")));
-        copied.extend(self.dir.join("archive.key").exists().then(|| "archive.key".into()));
+        let mut copied = shared_files(&plan.config);
+        copied.extend(["crt", "key"].map(|end| format!("certs/node-{id}.{end}").into()));
         for name in copied {
-            let source = self.dir.join(&name);
-            let content =
-                fs::read(&source).map_err(|error| format!("{}: {error}", source.display()))?;
-            create_file(&dir.join("etc").join(name), &content, 0o600)?;
+            create_file(&dir.join("etc").join(&name), &read_file(&self.dir.join(&name))?, 0o600)?;
         }
         let config = format!("{}{}", plan.earlier, plan.added);
         create_file(&dir.join("etc/cluster.yaml"), config.as_bytes(), 0o600)?;
+        let mut options = plan.model.as_ref().map(Site::variables).unwrap_or_default();
         if self.add {
             let peers = Vec::from_iter(plan.nodes(false).map(|node| node.address(Service::Peer)));
-            let options = format!("OPTIONS=--join {}\n", peers.join(","));
+            options += &format!("OPTIONS=--join {}\n", peers.join(","));
+        }
+        if !options.is_empty() {
             create_file(&dir.join("etc/options"), options.as_bytes(), 0o600)?;
         }
         create_file(&dir.join("quorate@.service"), UNIT.as_bytes(), 0o644)?;
@@ -233,29 +340,74 @@ impl Init {
         let archive = archive.and_then(quorate_archive::store::directory).unwrap_or_default();
         let script = INSTALL
             .replace("\nid=\n", &format!("\nid={id}\n"))
-            .replace("\narchive=\n", &format!("\narchive='{}'\n", archive.replace('\'', r"'\''")));
+            .replace("\narchive=\n", &format!("\narchive={}\n", shell_word(archive)));
         create_file(&dir.join("install.sh"), script.as_bytes(), 0o700)
     }
 
     fn advice(&self, plan: &Plan) -> String {
         let (dir, hosts) =
             (self.dir.display(), Vec::from_iter(plan.nodes(true).map(|node| &*node.host)));
-        let first = plan.config.nodes().first();
-        let address = first.map(|node| host_and_port(&node.host, node.client)).unwrap_or_default();
-        let root = std::path::absolute(&self.dir).unwrap_or_else(|_| self.dir.clone());
+        let primary = plan.model.as_ref().filter(|_| !self.add).map(|site| &site.config);
+        let sentinels = primary.into_iter().chain([&plan.config]).flat_map(Config::nodes);
+        let sentinels = sentinels.filter_map(|node| Some(node.advertised(node.sentinel?)));
+        let sentinels = Vec::from_iter(sentinels.map(|(host, port)| host_and_port(host, port)));
         format!(
             "Wrote one directory in {dir}/hosts for each of {}.\n\
              Keep {dir} safe, and off the hosts: it has the CA's key and the passwords.\n\n\
              1. Install Quorate on each host. Copy the host's directory there, and run its\n   \
              install.sh as root.\n\
              2. Check the cluster from here:\n   \
-             export QUORATE_URL=\"rediss://admin:$(cat {dir}/admin.pass)@{address}?ssl_ca_certs={}/certs/ca.crt\"\n   \
-             quorate status\n\n\
-             Applications log in as app, with {dir}/app.pass and {dir}/certs/ca.crt.",
+             . {dir}/env && quorate status\n\n\
+             Applications log in as app, with {dir}/app.pass and {dir}/certs/ca.crt.\n\
+             Give them the master name {}, and {}:\n   {}",
             hosts.join(", "),
-            root.display(),
+            plan.config.sentinel_master,
+            if primary.is_some() { "the Sentinels of both sites" } else { "these Sentinels" },
+            sentinels.join(","),
         )
     }
+}
+
+/// Returns the ports of a new node. It has those of `model`, because applications know them.
+fn ports(model: Option<&Node>) -> String {
+    let own = |port: fn(&Node) -> Option<u16>| model.and_then(port).filter(|port| *port != 0);
+    let ports = [
+        ("client", own(|node| Some(node.client)).or(Some(7001))),
+        ("peer", own(|node| Some(node.peer)).or(Some(7101))),
+        ("http", own(|node| Some(node.http)).or(Some(7201))),
+        ("sentinel", own(|node| node.sentinel).or(Some(7301))),
+        ("tls_client", own(|node| node.tls_client)),
+        ("cluster_client", own(|node| node.cluster_client)),
+    ];
+    let fields = ports.into_iter().filter_map(|(name, port)| Some(format!("{name}: {}", port?)));
+    Vec::from_iter(fields).join(", ")
+}
+
+/// Returns the files that all nodes read, and that lie below the configuration's directory. The
+/// operator installs any others.
+fn shared_files(config: &Config) -> BTreeSet<PathBuf> {
+    let ca = config.security.tls.as_ref().map(|tls| tls.ca.clone());
+    let key = config.archive.as_ref().and_then(|archive| archive.key_file.clone());
+    let files = config.security.shared_secret_files().into_iter().chain(ca).chain(key);
+    let below = |file: PathBuf| {
+        let parts = file.components().filter(|part| *part != Component::CurDir);
+        parts.map(|part| matches!(part, Component::Normal(_)).then_some(part)).collect()
+    };
+    files.filter_map(below).collect()
+}
+
+/// Checks the location of an archive, and returns it as a YAML string.
+fn archive_url(url: &str) -> CertResult<String> {
+    quorate_archive::store::check(url)?;
+    if quorate_archive::store::directory(url).is_some_and(|dir| !dir.starts_with('/')) {
+        return Err("a directory archive needs an absolute path, which all hosts share".into());
+    }
+    Ok(quoted(url))
+}
+
+/// Returns a text as one word of a shell script.
+fn shell_word(text: &str) -> String {
+    format!("'{}'", text.replace('\'', r"'\''"))
 }
 
 /// Returns a text as a YAML string, in which no character has a meaning.
@@ -269,13 +421,22 @@ fn random_secret() -> CertResult<String> {
     Ok(quorate_acl::hex(&bytes))
 }
 
+fn secret_file(name: &str, secret: &str) -> (PathBuf, Vec<u8>) {
+    (name.into(), format!("{secret}\n").into())
+}
+
+fn read_file(path: &Path) -> Result<Vec<u8>, String> {
+    fs::read(path).map_err(|error| format!("cannot read {}: {error}", path.display()))
+}
+
 fn create_dir(dir: &Path) -> CertResult<()> {
-    let created = DirBuilder::new().mode(0o700).create(dir);
+    let created = DirBuilder::new().recursive(true).mode(0o700).create(dir);
     Ok(created.map_err(|error| format!("cannot create {}: {error}", dir.display()))?)
 }
 
-/// Writes a file that must not exist yet.
+/// Writes a file that must not exist yet, and creates its directories.
 fn create_file(path: &Path, content: &[u8], mode: u32) -> CertResult<()> {
+    path.parent().map_or(Ok(()), create_dir)?;
     let file = OpenOptions::new().write(true).create_new(true).mode(mode).open(path);
     let written = file.and_then(|mut file| file.write_all(content).and_then(|()| file.sync_all()));
     Ok(written.map_err(|error| format!("cannot create {}: {error}", path.display()))?)
