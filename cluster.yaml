@@ -40,7 +40,8 @@ nodes:
 # ACL SETUSER. The `default` user is disabled unless it is listed.
 # users:
 #   - { name: admin, password: { file: admin.pass }, rules: "~* &* +@all" }
-#   - { name: shop, password: { env: SHOP_PASSWORD }, rules: "~shop:* &shop:* +@all -@dangerous" }
+#   - { name: shop, password: { env: SHOP_PASSWORD },
+#       rules: "~shop:* &shop:* +@all -@dangerous -function -script +script|load +script|exists" }
 # requirepass: { file: default.pass }   # enables the `default` user with all permissions
 # acl_file: users.acl                   # a Redis ACL file, instead of `users` and `requirepass`
 #

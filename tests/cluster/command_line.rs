@@ -208,7 +208,26 @@ fn init_writes_a_secure_cluster_that_can_grow() {
     let _nodes = [1, 2, 3].map(start);
     await_healthy(3);
     assert_eq!(run(&["client", "-u", &url("app"), "set", "a", "1"]).1, "OK\n");
-    assert!(run(&["client", "-u", &url("app"), "flushall"]).1.starts_with("NOPERM"));
+    let call = |user, words: &[&str]| run(&[&["client", "-u", &url(user)], words].concat()).1;
+    let library = "#!lua name=l\nredis.register_function('f', function() return 7 end)";
+    assert_eq!(call("admin", &["function", "load", library]), "l\n");
+    for words in [
+        &["flushall"][..],
+        &["function", "load", "replace", library],
+        &["function", "restore", "payload", "replace"],
+        &["function", "delete", "l"],
+        &["function", "flush"],
+        &["function", "kill"],
+        &["function", "stats"],
+        &["script", "flush"],
+        &["script", "kill"],
+    ] {
+        assert!(call("app", words).starts_with("NOPERM"), "{words:?}");
+    }
+    let digest = call("app", &["script", "load", "return 7"]);
+    for words in [["fcall", "f", "0"], ["eval", "return 7", "0"], ["evalsha", digest.trim(), "0"]] {
+        assert_eq!(call("app", &words), "7\n");
+    }
     for url in ["redis", "rediss"].map(|scheme| format!("{scheme}://{}:7001", hosts[0])) {
         assert_eq!(run(&["status", "--url", &url]).0, Some(5), "{url}");
     }

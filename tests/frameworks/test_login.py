@@ -2,6 +2,7 @@
 
 import pathlib
 import re
+import shlex
 
 from nodes import free_ports
 from protected import ADMIN, PASSWORD, TLS, Protected, Wire
@@ -40,6 +41,7 @@ new Worker("jobs", async () => {}, { connection, prefix: "shop" }).on("completed
 def test_bullmq_follows_the_recipes_for_a_user_and_for_sentinel_over_tls(tmp_path):
     need("bullmq.js")
     user = re.search(r"acl setuser shop .*", (MANUAL / "operating/security.md").read_text())[0]
+    user = " ".join(shlex.split(user))
     recipe = re.search(r"```js\n(const tls = .*?)```", (MANUAL / "using/failover.md").read_text(), re.S)[1]
     with Protected(tmp_path, "") as cluster:
         ports = free_ports(3)

@@ -36,8 +36,17 @@ const UNIT: &str = include_str!("../../../deploy/quorate@.service");
 const INSTALL: &str = include_str!("../../../deploy/install.sh");
 
 /// The users, with their rules. Job queues need `INFO`, and many applications use `KEYS` or `SORT`.
-const USERS: [(&str, &str); 2] =
-    [("admin", "~* &* +@all"), ("app", "~* &* +@all -@dangerous +info +keys +sort +role")];
+///
+/// A function runs with its caller's permissions, so a user that can replace one can act as any
+/// caller. Redis does not count that as `@dangerous`, nor killing or flushing other users' scripts.
+const USERS: [(&str, &str); 2] = [
+    ("admin", "~* &* +@all"),
+    (
+        "app",
+        "~* &* +@all -@dangerous -function -script +script|load +script|exists +function|list \
+         +info +keys +sort +role",
+    ),
+];
 
 /// Write the configuration, certificates, secrets and systemd unit for each host of a cluster
 #[derive(Debug, Parser)]
