@@ -62,6 +62,29 @@ fn assert_metric(port: u16, sample: &str) {
 }
 
 #[test]
+fn unprivileged_user_displaces_no_audit_record() {
+    let (dir, port) = (TempDir::new().unwrap(), free_port());
+    let _server = serve(dir.path(), "log", &format!("--port {port}"), &[]);
+    let [mut admin, mut ann, mut eve] = [port; 3].map(connect);
+    for (name, client) in [("ann", &mut ann), ("eve", &mut eve)] {
+        admin.call(&format!("ACL SETUSER {name} on >pw +function +client|list"));
+        client.call(&format!("AUTH {name} pw"));
+        assert_eq!(client.call("FUNCTION FLUSH"), "OK");
+    }
+    let library =
+        |n| format!("#!lua name=l\nredis.register_function('f', function() return {n} end)");
+    for n in 0..2_100 {
+        eve.query(&["FUNCTION", "LOAD", "REPLACE", &library(n)]).unwrap();
+    }
+    assert_eq!(ann.call("FUNCTION DELETE l"), "OK");
+    let url = format!("redis://127.0.0.1:{port}");
+    let (_, listed, _) = run(&["admin", "--url", &url, "audit", "--count", "9999"]);
+    let count = |words| listed.matches(words).count();
+    let kept = ["function|flush", "function|load l", "(1901 times)", "function|delete l"];
+    assert_eq!(kept.map(count), [2, 200, 1, 1]);
+}
+
+#[test]
 fn server_with_a_peer_port_grows_into_a_cluster_while_it_serves() {
     let temporary = TempDir::new().unwrap();
     let (dir, ports) = (temporary.path(), [(); 3].map(|()| [(); 3].map(|()| free_port())));

@@ -7,7 +7,7 @@
 use super::commands::{INDEX, all_specs};
 use super::denials::{Denial, DenialReason};
 use super::selector::Selector;
-use quorate_commands::argv::Argv;
+use quorate_commands::argv::{Argv, ArgvBuf};
 use quorate_commands::describe::{KeyUse, narrowed_use, unnamed_keys, visit_keys};
 use quorate_commands::pubsub::PubSubCall;
 use quorate_commands::spec::{self, ADMIN, NO_AUTH, Run, Spec};
@@ -32,6 +32,12 @@ impl Rights {
         let mut numbers =
             all_specs().filter(|spec| spec.flags & ADMIN != 0).map(|spec| INDEX.number(spec));
         numbers.any(|number| self.selectors().any(|one| one.allows_command(number, b"")))
+    }
+
+    /// Returns whether `ACL SETUSER` is allowed, with which a user can give itself any permission.
+    pub fn allow_changing_users(&self) -> bool {
+        let words = ArgvBuf::from_iter(["acl", "setuser", "name"]);
+        spec::find(words.argv()).is_some_and(|spec| self.check(spec, words.argv()).is_ok())
     }
 
     /// Checks a single-key command on a fast path. A result of false is inconclusive, and the

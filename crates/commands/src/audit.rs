@@ -4,6 +4,8 @@
 //! request, and must leave out secrets and values. For example, `ACL SETUSER ann >pw` has the
 //! target `ann`, and `CONFIG SET timeout 9` has the target `timeout`.
 
+pub(crate) mod retention;
+
 use super::argv::Argv;
 use super::stats::runs;
 use quorate_base::ids::TableIndex;
@@ -20,10 +22,11 @@ pub(crate) type AuditFn = fn(Argv<'_>, TableIndex) -> Vec<Vec<u8>>;
 /// A class of records. Each has its own retention, so failed logins cannot displace a `FLUSHALL`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AuditClass {
-    /// An audited command that belongs to no other class.
+    /// An audited command of an administrator, which is a user that may run `ACL SETUSER`, or an
+    /// action on a node's host. Only this class has no protection against floods.
+    Administration,
+    /// An audited command of any other user.
     Action,
-    /// A change of functions or scripts, which application users may also make.
-    Code,
     /// An audited command that has returned an error.
     Failure,
     /// A command that the user's rules deny.
@@ -35,13 +38,13 @@ pub enum AuditClass {
 impl AuditClass {
     /// All classes, in the order of their numbers.
     pub const ALL: [AuditClass; 5] =
-        [Self::Action, Self::Code, Self::Failure, Self::Permission, Self::Login];
+        [Self::Administration, Self::Action, Self::Failure, Self::Permission, Self::Login];
 
     /// Returns the number of records that the cluster keeps.
     pub const fn capacity(self) -> u64 {
         match self {
-            AuditClass::Action => 10_000,
-            _ => 1_000,
+            AuditClass::Administration => 10_000,
+            _ => 2_000,
         }
     }
 }
@@ -63,14 +66,6 @@ impl AuditedAction {
             _ => target.to_vec(),
         };
         AuditedAction { name, target }
-    }
-
-    /// Returns the class of the action's record, unless it has failed.
-    pub fn class(&self) -> AuditClass {
-        match self.name.split_once('|') {
-            Some(("function" | "script", _)) => AuditClass::Code,
-            _ => AuditClass::Action,
-        }
     }
 }
 

@@ -11,6 +11,7 @@
 //! stored revision 5.
 
 use super::audit::AuditClass;
+use super::audit::retention::{ProtectedRecords, RingPlace, summarise};
 use super::call::Call;
 use super::command::{PLAIN, SCRIPTING, Spec, Split, WRITE, data};
 use super::error::CommandResult;
@@ -58,7 +59,7 @@ const VERSION: &[u8] = b"version";
 const TOKENS: &[u8] = b"tokens";
 const TOKENS_MAX: usize = 32;
 
-/// The prefix of the [keys](audit_key) of audit records. A new record overwrites the oldest one.
+/// The prefix of the [keys](audit_key) of audit records. Each class of records is a ring.
 const AUDIT: &[u8] = b"audit";
 
 /// A value in the catalog that is replaced as a whole.
@@ -379,11 +380,23 @@ impl Catalog<'_> {
     }
 
     fn add_audit(&mut self, class: AuditClass, lines: &[u8]) {
-        let mut total = self.number(&audit_key(class, None));
+        let (mut total, now) = (self.number(&audit_key(class, None)), self.0.now());
+        let protected_key = [&audit_key(class, None)[..], b"protected"].concat();
+        let mut protected = ProtectedRecords::decode(self.get(&protected_key), now);
         for line in lines.split(|byte| *byte == b'\n') {
-            self.put(&audit_key(class, Some(total)), line);
-            total = total.saturating_add(1);
+            let place = match class {
+                AuditClass::Administration => RingPlace::Next,
+                _ => protected.admit(line, class.capacity(), now),
+            };
+            if let RingPlace::Summary(distance) = place {
+                let key = audit_key(class, Some(total.saturating_sub(distance)));
+                self.put(&key, &summarise(self.get(&key), line));
+            } else {
+                self.put(&audit_key(class, Some(total)), line);
+                total = total.saturating_add(1);
+            }
         }
+        self.put(&protected_key, &protected.encode());
         self.put(&audit_key(class, None), &total.to_le_bytes());
     }
 
@@ -446,6 +459,7 @@ mod tests {
     use quorate_base::ids::Millis;
     use quorate_batch::machine::StateMachine;
     use quorate_store::tables::KeyHasher;
+    use serde_json::Value as Json;
 
     fn execute(tables: &mut Tables, query: CatalogQuery<'_>) -> CatalogReply {
         let mut reply = Vec::new();
@@ -512,14 +526,47 @@ mod tests {
 
     #[test]
     fn each_class_of_audit_records_overwrites_only_its_own_oldest() {
-        let mut tables = Tables::new(quorate_store::tables::KeyHasher::new(1));
-        let (mut catalog, logins) = (Catalog(&mut tables), AuditClass::Login);
-        catalog.add_audit(AuditClass::Action, b"flush");
-        (0..2_500).for_each(|number| catalog.add_audit(logins, number.to_string().as_bytes()));
+        let mut tables = Tables::new(KeyHasher::new(1));
+        let (mut catalog, class) = (Catalog(&mut tables), AuditClass::Administration);
+        catalog.add_audit(AuditClass::Login, b"auth");
+        (0..12_500).for_each(|number| catalog.add_audit(class, number.to_string().as_bytes()));
         catalog.flush();
-        assert_eq!(catalog.audit_records(AuditClass::Action, u64::MAX), b"flush");
-        assert_eq!(catalog.audit_records(logins, 2), b"2498\n2499");
-        assert!(catalog.audit_records(logins, u64::MAX).starts_with(b"1500\n1501\n"));
-        assert!(tables.keyspace.len(TableIndex::CATALOG) < 1_010);
+        assert_eq!(catalog.audit_records(AuditClass::Login, u64::MAX), b"auth");
+        assert_eq!(catalog.audit_records(class, 2), b"12498\n12499");
+        assert!(catalog.audit_records(class, u64::MAX).starts_with(b"2500\n2501\n"));
+        assert!(tables.keyspace.len(TableIndex::CATALOG) < 10_010);
+    }
+
+    #[test]
+    fn flood_of_audit_records_is_counted_and_displaces_none_for_a_week() {
+        let (mut tables, class) = (Tables::new(KeyHasher::new(1)), AuditClass::Permission);
+        let mut add = |day: u64, user: &str, actions: std::ops::Range<u64>| {
+            let line = |n: u64| {
+                format!(r#"{{"user":"{user}","action":"a{}","target":"{n}","count":2}}"#, n % 50)
+            };
+            tables.begin(Millis(day * 86_400_000), quorate_store::tables::Access::Write);
+            let mut catalog = Catalog(&mut tables);
+            catalog.add_audit(class, Vec::from_iter(actions.map(line)).join("\n").as_bytes());
+            let lines = catalog.audit_records(class, u64::MAX);
+            let lines = lines.split(|byte| *byte == b'\n');
+            Vec::from_iter(lines.map(|one| serde_json::from_slice::<Json>(one).unwrap()))
+        };
+        let total =
+            |all: &[Json]| all.iter().map(|one| one["count"].as_u64().unwrap()).sum::<u64>();
+        let first = add(1, "eve", 0..10);
+        let flooded = add(1, "eve", 0..5_000);
+        assert!(flooded.starts_with(&first));
+        assert_eq!((flooded.len(), total(&flooded)), (226, 10_020));
+        assert_eq!([&flooded[200]["action"], &flooded[200]["target"]], ["a40", "(various)"]);
+        let before = add(2, "ann", 7..8);
+        assert_eq!([&before[226]["user"], &before[226]["target"]], ["ann", "7"]);
+
+        (0..19).for_each(|user| drop(add(7, &user.to_string(), 0..300)));
+        let full = add(7, "last", 0..300);
+        assert!(full.starts_with(&before));
+        assert_eq!((full.len(), total(&full)), (2_000, 22_022));
+        assert_eq!(full[1_999]["user"], "(various)");
+        let later = add(8, "eve", 0..5_000);
+        assert!(later.contains(&before[226]) && later[1_800]["user"] == "eve");
     }
 }

@@ -40,8 +40,8 @@ pub struct AuditRecord {
     pub target: String,
     /// The result.
     pub outcome: AuditOutcome,
-    /// The number of occurrences. It exceeds 1 only for refusals, and the time is then the last
-    /// one's.
+    /// The number of occurrences. It exceeds 1 only for refusals and floods, and the time is then
+    /// the last one's.
     pub count: u64,
 }
 

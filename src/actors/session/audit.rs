@@ -68,7 +68,11 @@ impl Session {
         };
         let actions = actions.into_iter().map(|(position, action)| (action, outcome(position)));
         let user = user.as_deref().unwrap_or(self.state.client.user_name());
-        self.worker.audit.record((user, &self.state.client.address), actions)
+        self.worker.audit.record(
+            &self.worker.logins.users(),
+            (user, &self.state.client.address),
+            actions,
+        )
     }
 
     /// Waits until records are committed, for at most the failover timeout. Returns whether they

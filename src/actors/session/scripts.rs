@@ -544,8 +544,9 @@ impl Session {
         if audited.is_empty() {
             return Ok(());
         }
-        let client = &self.state.client;
-        let records = self.worker.audit.record((client.user_name(), &client.address), audited);
+        let (client, users) = (&self.state.client, self.worker.logins.users());
+        let records =
+            self.worker.audit.record(&users, (client.user_name(), &client.address), audited);
         match Box::pin(self.await_records(records)).await {
             true => Ok(()),
             false => Err(io::Error::other(NOT_RECORDED)),

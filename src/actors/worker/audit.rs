@@ -6,6 +6,7 @@
 use crate::actors::catalog::CatalogClient;
 use crate::actors::router::Router;
 use crate::net::credentials::random;
+use quorate_acl::users::Users;
 use quorate_base::ids::Now;
 use quorate_commands::audit::{AuditClass, AuditedAction};
 use quorate_commands::catalog::CatalogQuery;
@@ -24,7 +25,7 @@ const RETRY_FOR: Duration = Duration::from_secs(600);
 
 /// The maximum number of requests whose records a thread is storing, for each class. Further
 /// records reach only the node's log.
-const UNSTORED_MAX: [usize; AuditClass::ALL.len()] = [16_384, 1024, 32, 32, 32];
+const UNSTORED_MAX: [usize; AuditClass::ALL.len()] = [16_384, 16_384, 32, 32, 32];
 
 /// The maximum number of records in one write to the catalog.
 const RECORDS_PER_WRITE: usize = 128;
@@ -54,8 +55,10 @@ impl AuditWriter {
     ///
     /// A failed action is recorded without its target, which may be a misplaced secret. Identical
     /// actions share a record, so repeating one in a transaction cannot displace further records.
+    /// The user's present rules in `users` decide the class of the other actions.
     pub fn record(
         &self,
+        users: &Users,
         (user, address): (&[u8], &str),
         actions: impl IntoIterator<Item = (AuditedAction, AuditOutcome)>,
     ) -> Vec<oneshot::Receiver<()>> {
@@ -63,10 +66,15 @@ impl AuditWriter {
             AuditOutcome::Failed => (AuditedAction::new(action.name, b""), outcome),
             _ => (action, outcome),
         };
+        let own_class = match users.get(user).is_some_and(|one| one.rights().allow_changing_users())
+        {
+            true => AuditClass::Administration,
+            false => AuditClass::Action,
+        };
         let mut classes = AuditClass::ALL.map(|class| (class, Vec::new()));
         for (action, outcome) in BTreeSet::from_iter(actions.into_iter().map(conceal)) {
             let is_failed = outcome == AuditOutcome::Failed;
-            let class = if is_failed { AuditClass::Failure } else { action.class() };
+            let class = if is_failed { AuditClass::Failure } else { own_class };
             let record = self.describe(escape_name(user), address, action, outcome);
             classes[class as usize].1.push(record);
         }
@@ -85,7 +93,7 @@ impl AuditWriter {
         outcome: AuditOutcome,
     ) -> oneshot::Receiver<()> {
         let record = self.describe(HOST.into(), HOST, action, outcome);
-        self.store(AuditClass::Action, vec![record])
+        self.store(AuditClass::Administration, vec![record])
     }
 
     /// Records or counts a refusal. `user` is `None` for a name that is not a user's, which may be
