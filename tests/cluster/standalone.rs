@@ -85,6 +85,48 @@ fn unprivileged_user_displaces_no_audit_record() {
 }
 
 #[test]
+fn user_that_the_primary_removes_stays_removed_on_the_standby() {
+    let (dir, [east, west]) = (TempDir::new().unwrap(), [(); 2].map(|()| free_port()));
+    let (dir, admin) = (dir.path(), "user admin on >pw ~* &* +@all\n");
+    let start = |name: &str, options: String| {
+        let (log, file) = (format!("{}.log", fastrand::u64(..)), format!("{name}.acl"));
+        let line = format!("--dir {name} --archive archive {options}");
+        serve(dir, &log, &line, &[("QUORATE_ACL_FILE", &file)])
+    };
+    let log_in = |port, user: &str| {
+        let mut client = connect(port);
+        (client.call(&format!("AUTH {user} pw")) == "OK").then_some(client)
+    };
+    for file in ["east.acl", "west.acl"] {
+        fs::write(dir.join(file), format!("{admin}user app on >pw ~* +@all\n")).unwrap();
+    }
+    let start_standby = || start("west", format!("--port {west} --standby"));
+    let start_primary = || start("east", format!("--port {east}"));
+    let (mut primary, mut standby) = (start_primary(), start_standby());
+    let mut app = log_in(west, "app").unwrap();
+    assert_eq!(log_in(east, "app").unwrap().call("SET a 1"), "OK");
+    eventually("the standby has loaded", TIMEOUT, || (app.call("EXISTS a") == "1").then_some(()));
+
+    fs::write(dir.join("east.acl"), admin).unwrap();
+    primary.kill();
+    let _primary = start_primary();
+    eventually("the user is removed", TIMEOUT, || log_in(west, "app").is_none().then_some(()));
+    assert!(app.query(&["EXISTS", "a"]).is_err(), "the connection is closed");
+    assert!(log_in(west, "admin").unwrap().call("ACL LOAD").contains("READONLY"));
+    standby.signal("HUP");
+    assert!(log_in(west, "app").is_none());
+    standby.kill();
+    standby = start_standby();
+    assert!(log_in(west, "app").is_none());
+    let url = format!("redis://admin:pw@127.0.0.1:{west}");
+    assert_eq!(run(&["admin", "--url", &url, "promote", "--yes"]).0, Some(0));
+    standby.kill();
+    let _promoted = start_standby();
+    assert_eq!(log_in(west, "admin").unwrap().call("SET b 1"), "OK");
+    assert!(log_in(west, "app").is_none());
+}
+
+#[test]
 fn server_with_a_peer_port_grows_into_a_cluster_while_it_serves() {
     let temporary = TempDir::new().unwrap();
     let (dir, ports) = (temporary.path(), [(); 3].map(|()| [(); 3].map(|()| free_port())));

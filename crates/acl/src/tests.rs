@@ -23,30 +23,64 @@ fn allows(rules: &str, command: &str) -> bool {
     user.rights().check(spec::find(words.argv()).unwrap(), words.argv()).is_ok()
 }
 
+/// Returns a map of users, given their names and rules.
+fn users_with(rules: &[(&str, &str)]) -> UserMap {
+    let parse = |(name, rules): &(&str, &str)| User::parse(name.as_bytes(), rules.as_bytes());
+    let users = rules.iter().map(|user| parse(user).unwrap());
+    users.map(|user| (user.name().clone(), Arc::new(user))).collect()
+}
+
+/// Returns the users after node 1 has started with these declarations.
+fn after_start(before: &Users, rules: &[(&str, &str)]) -> Users {
+    let declared = Declarations { users: users_with(rules), is_joining: false };
+    UsersEdit::Declare.apply(before, NodeId(1), Some(&declared)).unwrap().0
+}
+
+fn after_edit(before: &Users, edit: UsersEdit) -> Users {
+    edit.apply(before, NodeId(1), None).unwrap().0
+}
+
+fn after_copy(standby: &Users, primary: &Users) -> Users {
+    after_edit(standby, UsersEdit::Follow(primary.clone().into()))
+}
+
 #[test]
-fn standby_keeps_only_the_users_that_it_declares_differently() {
-    let declaring = |rules: &[(&str, &str)]| {
-        let (mut users, parsed) = (
-            Users::default(),
-            rules
-                .iter()
-                .map(|(name, rules)| User::parse(name.as_bytes(), rules.as_bytes()).unwrap()),
-        );
-        users.declare(
-            NodeId(1),
-            &parsed.map(|user| (user.name().clone(), Arc::new(user))).collect(),
-        );
-        users
-    };
-    let mut primary = declaring(&[("app", "on >a"), ("ops", "off")]);
-    let mut standby = declaring(&[("app", "on >a"), ("ops", "on nopass"), ("default", "on >b")]);
-    primary.remove(b"app");
-    standby.follow(&primary);
-    assert!(standby.get(b"app").is_none());
-    assert!(
-        standby.authenticate(b"ops", None).is_some()
-            && standby.authenticate(b"default", None).is_none()
-    );
+fn standby_has_exactly_the_users_of_its_primary() {
+    let file = [("default", "off"), ("app", "on >a +@all"), ("ops", "on >b +@all")];
+    let first = after_start(&Users::default(), &file);
+    let own = [file[0], file[1], ("ops", "on >c +@all"), ("local", "on >d")];
+    for primary in [
+        after_edit(&first, UsersEdit::Delete(ArgvBuf::from_iter(["app", "ops"]))),
+        after_edit(&first, UsersEdit::Load(users_with(&file[..1]))),
+        after_start(&first, &[file[0], file[2]]),
+        after_start(&first, &[file[0], ("app", "off >a +@all"), ("ops", "on >new +get")]),
+    ] {
+        for declared in [&file[..], &own, &[]] {
+            let standby = after_copy(&after_start(&Users::default(), declared), &first);
+            let standby = after_copy(&standby, &primary);
+            assert_eq!(standby.all(), primary.all());
+            assert_eq!(after_start(&standby, declared), standby, "a restart changes nothing");
+            assert_eq!(after_copy(&standby, &primary), standby, "nor does another copy");
+        }
+    }
+}
+
+#[test]
+fn standby_notices_a_user_that_was_recreated_between_copies() {
+    let first = after_start(&Users::default(), &[("default", "off"), ("app", "on >a")]);
+    let deleted = after_edit(&first, UsersEdit::Delete(ArgvBuf::from_iter(["app"])));
+    let primary = after_edit(&deleted, UsersEdit::Set(ArgvBuf::from_iter(["app", "on", ">b"])));
+    let standby = after_copy(&Users::default(), &first);
+    assert!(after_copy(&standby, &primary).has_replaced(b"app", &standby));
+}
+
+#[test]
+fn open_primary_opens_only_a_standby_that_declares_no_password() {
+    let protected = after_start(&Users::default(), &[("default", "off"), ("ops", "on >a")]);
+    let open = after_edit(&Users::default(), UsersEdit::Set(ArgvBuf::from_iter(["app"])));
+    let standby = after_copy(&protected, &open);
+    assert!(!standby.are_open() && standby.get(b"ops").and(standby.get(b"app")).is_some());
+    assert!(after_copy(&after_copy(&Users::default(), &protected), &open).are_open());
 }
 
 #[test]

@@ -319,24 +319,21 @@ impl Users {
         self.declared.retain(|_, declared| !declared.is_empty());
     }
 
-    /// Adopts the users of a standby's primary. A user that the two clusters' files declare
-    /// differently stays, so each site can have its own operators. If only one cluster's default
-    /// user needs a password, that one applies.
+    /// Replaces the users of a standby with those of its primary. The standby's declarations stay
+    /// recorded as applied, so a restart does not bring back a user that the primary has removed.
+    ///
+    /// A primary that needs no login must not open a standby whose files require one. Such a
+    /// standby keeps the users that it declares.
     pub(super) fn follow(&mut self, primary: &Users) {
-        let declaration =
-            |users: &Users, name: &[u8]| users.declared.get(&LATEST)?.get(name).copied();
-        let [is_open, is_primary_open] =
-            [self, primary].map(|users| users.authenticate(DEFAULT, None).is_some());
-        let is_own = |name: &[u8]| match name == DEFAULT && is_open != is_primary_open {
-            true => is_primary_open,
-            false => {
-                declaration(self, name).is_some_and(|own| Some(own) != declaration(primary, name))
-            }
-        };
-        let own = self.by_name.clone().into_iter().filter(|(name, _)| is_own(name));
-        self.by_name = own
-            .chain(primary.by_name.clone().into_iter().filter(|(name, _)| !is_own(name)))
-            .collect();
+        let declared =
+            self.declared.get(&LATEST).filter(|_| primary.are_open() && !self.are_open());
+        let is_own = |name: &[u8]| declared.is_some_and(|declared| declared.contains_key(name));
+        self.by_name.retain(|name, _| is_own(name));
+        for (name, user) in primary.by_name.iter().filter(|(name, _)| !is_own(name)) {
+            self.by_name.insert(name.clone(), user.clone());
+            // This closes the connections of a user that was deleted and recreated between copies.
+            self.created.extend(primary.created.get(name).map(|at| (name.clone(), *at)));
+        }
     }
 
     pub(super) fn replace(&mut self, all: &UserMap) {

@@ -89,7 +89,11 @@ pub fn check_role(
         ClusterRole::Restoring if client.is_writable => Ok(()),
         _ if changes_data(spec) => Err(Rejection::Standby),
         ClusterRole::Demoting | ClusterRole::Resuming | ClusterRole::Fenced => Ok(()),
-        _ if matches!(spec.run, Run::Acl(AclCommand::SetUser | AclCommand::DeleteUsers)) => {
+        _ if matches!(
+            spec.run,
+            Run::Acl(AclCommand::SetUser | AclCommand::DeleteUsers | AclCommand::Load)
+        ) =>
+        {
             Err(Rejection::Standby)
         }
         _ => TableIndex::all()

@@ -186,7 +186,7 @@ impl<'a> Follower<'a> {
         {
             self.advance(segment).await?;
         }
-        // `ACL LOAD` may have replaced the users.
+        // A node that has restarted with an edited file may have changed the users.
         self.catalog = None;
         self.copy_catalog().await?;
         Ok(cut)
