@@ -67,6 +67,8 @@ mod liveness;
 mod membership;
 #[path = "cluster/memory.rs"]
 mod memory;
+#[path = "cluster/merge.rs"]
+mod merge;
 #[path = "cluster/metrics.rs"]
 mod metrics;
 #[path = "cluster/migrate.rs"]

@@ -24,6 +24,7 @@ mod functions;
 mod import;
 mod load;
 mod membership;
+mod merge;
 mod partitions;
 pub mod progress;
 mod report;

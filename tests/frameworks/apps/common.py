@@ -15,6 +15,7 @@ HOST = "127.0.0.1"
 PORTS = dict(enumerate(json.loads(os.environ["APP_PORTS"]), 1))
 SENTINELS = [(HOST, port) for port in json.loads(os.environ.get("APP_SENTINELS", "[]"))]
 NODE = int(os.environ["APP_NODE"])
+DB = int(os.environ.get("APP_DB", 0))
 JOURNAL = os.environ["APP_JOURNAL"]
 KILLS = json.loads(os.environ["APP_KILLS"])
 # Average seconds between a client's steps. The pause leaves CPU time for the nodes.
@@ -24,7 +25,7 @@ LEASE = 3 if KILLS else 600
 
 
 def url(node=NODE):
-    return f"redis://{HOST}:{PORTS[node]}/0"
+    return f"redis://{HOST}:{PORTS[node]}/{DB}"
 
 
 def note(event, node=NODE, **fields):

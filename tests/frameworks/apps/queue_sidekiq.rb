@@ -13,7 +13,7 @@ def note(event, **fields)
 end
 
 # After a timeout, redis-rb resends the command, which can repeat a push or lose a popped job.
-redis = { url: "redis://127.0.0.1:#{PORT}/0", network_timeout: 60 }
+redis = { url: "redis://127.0.0.1:#{PORT}/#{ENV.fetch("APP_DB", 0)}", network_timeout: 60 }
 
 class Work
   include Sidekiq::Worker

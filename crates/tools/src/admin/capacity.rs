@@ -200,7 +200,7 @@ fn check_fits(needed: u64, setting: &str, limit: Option<u64>) -> Result<(), Fail
     let Some(limit) = limit.filter(|limit| needed > *limit) else { return Ok(()) };
     Err(format!(
         "the backup needs about {} on one node, but {setting} allows {}: nothing was changed; raise \
-         the limit, or run FLUSHALL first to try anyway",
+         the limit",
         human_bytes(needed),
         human_bytes(limit)
     ).into())

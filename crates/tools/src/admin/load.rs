@@ -526,7 +526,7 @@ fn restore_command<'c>(
 }
 
 /// Returns the command that reports the length of a value.
-fn length_command(kind: ValueType) -> &'static str {
+pub(super) fn length_command(kind: ValueType) -> &'static str {
     match kind {
         ValueType::String => "STRLEN",
         ValueType::List => "LLEN",

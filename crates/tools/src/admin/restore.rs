@@ -4,16 +4,17 @@
 //! The data to restore is verified before the cluster is modified. The keys are then written with
 //! pipelined commands. These are idempotent, so a write that got a transient error or whose reply
 //! was lost is retried, on another node if necessary. A failed restore reports its position, and
-//! `--from` resumes it there.
+//! `--from` resumes it there. [`merge`] describes a restore into tables that are in use.
 
 use super::archive::{Location, MomentChoice, Rebuilt, describe_omitted};
 use super::capacity::SpaceNeeded;
 use super::dialogue::{confirm, set_field};
+use super::merge::{self, Survey};
 use super::progress::{Progress, Unit};
 use super::retry::{RetryingClient, is_transient};
 use super::selection::Selection;
 use super::tables::{ClusterTables, TablesNeeded};
-use super::writer::{Writer, piece_bytes};
+use super::writer::{Existing, Writer, piece_bytes};
 use super::{Cluster, fence, functions, settings, show, unexpected_reply, users};
 use crate::output::{Failure, Reword};
 use clap::Args;
@@ -55,6 +56,9 @@ pub(super) struct RestoreArgs {
     /// Delete all existing keys in the cluster first, after the backup has been verified
     #[arg(long, conflicts_with_all = ["patterns", "exclude", "databases", "map_db"])]
     force: bool,
+    /// Add only the absent keys to the tables that --db names, which may be in use; not for queues
+    #[arg(long, requires = "databases", conflicts_with = "force")]
+    merge: bool,
     /// Also restore the values that CONFIG SET had stored
     #[arg(long)]
     settings: bool,
@@ -109,13 +113,14 @@ impl RestoreArgs {
         tables: TableSet,
         timeout: Duration,
     ) -> RestoreArgs {
-        let (choice, drop_ttls, force, settings, users) = Default::default();
+        let (choice, drop_ttls, force, merge, settings, users) = Default::default();
         RestoreArgs {
             location,
             choice,
             selection: Selection::of(tables),
             drop_ttls,
             force,
+            merge,
             settings,
             users,
             from: Some(0),
@@ -186,13 +191,25 @@ impl Verified {
         if done > keys {
             return Err(format!("--from {done}: the backup has {keys} keys").into());
         }
+        if let Some(table) =
+            self.targets.iter().find(|table| args.merge && tables.strong_class(*table).is_none())
+        {
+            return Err(format!(
+                "--merge needs strong tables, because an eventual one cannot write a key only if \
+                 it is absent: nothing was changed; restore table {table} into an empty table of \
+                 its kind with --map-db FROM:TO, and copy the keys that you need"
+            )
+            .into());
+        }
         self.needed.check(&tables)?;
         let piece_bytes =
             self.prepare(cluster, &mut RetryingClient::new(cluster, timeout), args)?;
         let mut writer = ItemWriter {
             writer: Writer::new(cluster, timeout),
+            client: RetryingClient::new(cluster, timeout),
             tables,
             args,
+            written: 0,
             piece_bytes,
             skipped: done,
             strings: BTreeMap::new(),
@@ -200,12 +217,24 @@ impl Verified {
             progress: Progress::new("restoring", Unit::Keys, Some(keys)).resumed_at(done),
         };
         writer.writer.pass(done);
+        if args.merge {
+            writer.writer.keep_existing();
+        }
         self.write(&mut writer).reword(|reason| {
             let (done, moment) = (writer.writer.resume_position(), backup.option());
-            format!("{reason}; the first {done} of {keys} keys are restored, resume with: {moment} --from {done}")
+            let mode = if args.merge { " --merge" } else { "" };
+            if args.merge {
+                // If this fails too, the next merge deletes the staging keys.
+                merge::remove_staging_keys(&mut writer.client, self.targets).ok();
+            }
+            format!("{reason}; the first {done} of {keys} keys are restored, resume with: {moment}{mode} --from {done}")
         })?;
+        let (written, kept) = (writer.written, writer.writer.kept());
         drop(writer);
         let (name, url) = (&backup.moment.manifest.cluster, &args.location.url);
+        if args.merge {
+            return report_merge(written, &kept, &format!("cluster '{name}' from {url}"));
+        }
         let without = if args.selection.is_everything() {
             describe_omitted(backup.moment.tables)
         } else {
@@ -235,7 +264,11 @@ impl Verified {
         // The estimate is high. It must not keep an operator from trying a cluster that has nothing
         // to lose.
         if args.from.is_none() && (!args.force || held > 0) {
-            let advice = if is_whole && held == 0 { "; --force tries anyway" } else { "" };
+            let advice = match held {
+                _ if !is_whole => ", or select fewer keys",
+                0 => "; --force tries anyway",
+                _ => ", or run FLUSHALL first to try anyway",
+            };
             let restored = if args.settings { settings.clone() } else { BTreeMap::new() };
             self.space
                 .check(cluster, client, &restored, !is_whole)
@@ -244,6 +277,10 @@ impl Verified {
         // Even an empty cluster may receive keys before the flush.
         if args.force {
             confirm(&format!("delete all keys of cluster '{}', now {held}", cluster.name))?;
+        }
+        if args.merge {
+            self.confirm_merge(client, args)?;
+            merge::remove_staging_keys(client, self.targets)?;
         }
         if is_whole {
             fence::end_all_epochs(cluster, client)?;
@@ -265,6 +302,40 @@ impl Verified {
         Ok(piece_bytes)
     }
 
+    /// Describes a merge, with the keys that it will keep, and requires confirmation. It does so even
+    /// if no key exists, because workers would also take jobs from a partly restored queue.
+    fn confirm_merge(
+        &self,
+        client: &mut RetryingClient<'_>,
+        args: &RestoreArgs,
+    ) -> Result<(), Failure> {
+        let progress = Progress::new("comparing", Unit::Keys, Some(self.backup.keys()));
+        let (mut survey, mut read, mut selected) = (Survey::new(client), 0_u64, 0);
+        for image in self.plain.iter().map(|number| &self.backup.contents.images[*number]) {
+            self.backup.read(image, &mut |item| {
+                read += 1;
+                if read.is_multiple_of(PROGRESS_KEYS) {
+                    progress.set_position(read);
+                }
+                let is_due = read > args.from.unwrap_or(0);
+                let Some(item) = args.selection.apply(item).filter(|_| is_due) else {
+                    return Ok(());
+                };
+                selected += 1;
+                survey.add(&item)
+            })?;
+        }
+        let existing = survey.finish()?;
+        drop(progress);
+        confirm(&format!(
+            "add {} absent keys, even any that were deleted on purpose, and keep {} that exist{}. \
+             A merge loses jobs of a queue: restore queues into an empty table, with --map-db",
+            selected - existing.count,
+            existing.count,
+            existing.examples()
+        ))
+    }
+
     /// Returns the number of keys in the way of the restore. Fails unless the options allow for
     /// them.
     fn count_existing_keys(
@@ -273,11 +344,13 @@ impl Verified {
         args: &RestoreArgs,
     ) -> Result<u64, Failure> {
         if !args.selection.is_everything() {
-            for table in self.targets.iter().filter(|_| args.from.is_none()) {
+            for table in self.targets.iter().filter(|_| args.from.is_none() && !args.merge) {
                 if let keys @ 1.. = count_keys(client, [table.index()])? {
                     return Err(format!(
-                        "table {table} holds {keys} keys: choose an empty table with --db FROM --map-db FROM:TO"
-                    ).into());
+                        "table {table} holds {keys} keys: choose an empty table with --db FROM \
+                         --map-db FROM:TO, or add only the absent keys with --merge"
+                    )
+                    .into());
                 }
             }
             return Ok(0);
@@ -323,6 +396,21 @@ impl Verified {
         writer.send_strings()?;
         writer.writer.fence()
     }
+}
+
+/// Prints the result of a merge that has tried to write `written` keys of `source`.
+fn report_merge(written: u64, kept: &Existing, source: &str) -> Result<(), Failure> {
+    let Existing { count, uncertain, .. } = kept;
+    let restored = written - count - uncertain;
+    set_field("keys", restored);
+    set_field("kept", count);
+    set_field("uncertain", uncertain);
+    show(&format!("restored {restored} keys of {source}"))?;
+    show(&format!("kept {count} keys that exist{}", kept.examples()))?;
+    if *uncertain == 0 {
+        return Ok(());
+    }
+    show(&format!("{uncertain} more keys were either restored or kept: their replies were lost"))
 }
 
 /// Prints the number of keys in `tables` after a load, if it is less than `expected`.
@@ -403,6 +491,10 @@ fn transient_error<'a>(answers: impl Iterator<Item = &'a Value>) -> Result<Strin
 /// from the start of the backup, which a failed restore reports as the value for `--from`.
 struct ItemWriter<'a> {
     writer: Writer<'a>,
+    /// The client for the commands of a merge that the writer cannot send.
+    client: RetryingClient<'a>,
+    /// The number of selected items that this run has written or, in a merge, tried to.
+    written: u64,
     tables: ClusterTables,
     piece_bytes: usize,
     /// The number of items still to skip because an earlier restore wrote them.
@@ -424,6 +516,7 @@ impl ItemWriter<'_> {
         {
             item.expires.take_if(|at| self.args.drop_ttls && then < *at);
             self.write(&item)?;
+            self.written += 1;
         }
         self.pass(1);
         if self.unpassed >= if self.strings.is_empty() { PROGRESS_KEYS } else { COLLECTED_KEYS } {
@@ -453,6 +546,10 @@ impl ItemWriter<'_> {
     }
 
     fn write(&mut self, item: &PagedItem<'_>) -> Result<(), Failure> {
+        if self.args.merge {
+            self.writer.select(item.table)?;
+            return merge::add(&mut self.writer, &mut self.client, item, self.piece_bytes);
+        }
         if let (StoredValue::Encoded(Encoding::Plain, value), None) = (item.value, item.expires)
             && item.key.len() + value.len() <= SHORT_BYTES_MAX.min(self.piece_bytes)
             && self.tables.strong_class(item.table).is_some()

@@ -115,16 +115,27 @@ impl RetryingClient<'_> {
         table: u64,
         args: &[impl AsRef<[u8]>],
     ) -> Result<Value, Failure> {
+        let request = args.iter().map(|arg| arg.as_ref().to_vec()).collect();
+        Ok(self.replies_in(table, [request])?.pop().unwrap_or(Value::Nil))
+    }
+
+    /// Like [`RetryingClient::reply_in`], but for a pipeline. After a permanent error, it returns
+    /// only that error.
+    pub(super) fn replies_in(
+        &mut self,
+        table: u64,
+        requests: impl IntoIterator<Item = Request>,
+    ) -> Result<Vec<Value>, Failure> {
         let select = vec!["SELECT".into(), table.to_string().into()];
-        let requests = [select, args.iter().map(|arg| arg.as_ref().to_vec()).collect()];
+        let requests = Vec::from_iter(std::iter::once(select).chain(requests));
         self.record_progress();
         loop {
             let reason = match self.call_once(&requests) {
                 Err(lost) => lost,
                 Ok(mut replies) => match replies.iter().find(|reply| reply.is_error()) {
                     Some(Value::Error(error)) if is_transient(error) => Failure::from_reply(error),
-                    Some(error) => return Ok(error.clone()),
-                    _ => return Ok(replies.pop().unwrap_or(Value::Nil)),
+                    Some(error) => return Ok(vec![error.clone()]),
+                    _ => return Ok(replies.split_off(1)),
                 },
             };
             self.back_off(reason)?;

@@ -45,6 +45,36 @@ const IN_FLIGHT_BYTES_MAX: usize = 16 << 20;
 /// The error for a write with `NX`, or without `REPLACE`, whose key exists.
 pub(super) const KEY_EXISTS: &str = "the key already exists";
 
+/// The number of existing keys that [`Existing`] names.
+const NAMED_KEYS_MAX: usize = 5;
+
+/// The keys of a backup that were found in the cluster.
+#[derive(Debug, Default)]
+pub(super) struct Existing {
+    pub count: u64,
+    /// The names of the first few.
+    pub names: Vec<String>,
+    /// The number of further keys that only a retry has found. Its first attempt may have written
+    /// them.
+    pub uncertain: u64,
+}
+
+impl Existing {
+    /// Counts a key.
+    pub(super) fn add(&mut self, name: impl FnOnce() -> String) {
+        self.count += 1;
+        if self.names.len() < NAMED_KEYS_MAX {
+            self.names.push(name());
+        }
+    }
+
+    /// Returns a phrase such as `, such as "a", "b"`, or nothing if there are no keys.
+    pub(super) fn examples(&self) -> String {
+        let names = Vec::from_iter(self.names.iter().map(|name| format!("{name:?}")));
+        if names.is_empty() { String::new() } else { format!(", such as {}", names.join(", ")) }
+    }
+}
+
 /// A pipelining writer. It must not be used after an error, except for [`Writer::resume_position`].
 pub(super) struct Writer<'a> {
     lanes: Vec<Lane<'a>>,
@@ -90,6 +120,29 @@ impl<'a> Writer<'a> {
             class: None,
             position: 0,
         }
+    }
+
+    /// Makes a write with `NX`, or without `REPLACE`, count an existing key instead of failing.
+    pub(super) fn keep_existing(&mut self) {
+        self.lanes.iter_mut().for_each(|lane| lane.existing = Some(Existing::default()));
+    }
+
+    /// Returns the count to which `key` belongs, for a caller that has found the key itself.
+    pub(super) fn existing(&mut self, key: &[u8]) -> &mut Existing {
+        self.lane(&[&[], key]).existing.get_or_insert_default()
+    }
+
+    /// Returns the existing keys that all acknowledged writes have kept.
+    pub(super) fn kept(&self) -> Existing {
+        let mut kept = Existing::default();
+        for lane in self.lanes.iter().filter_map(|lane| lane.existing.as_ref()) {
+            kept.count += lane.count;
+            kept.uncertain += lane.uncertain;
+            kept.names.extend_from_slice(&lane.names);
+        }
+        kept.names.sort_unstable();
+        kept.names.truncate(NAMED_KEYS_MAX);
+        kept
     }
 
     /// Sets the table of the following commands. Each storage class has its own epoch, so a change
@@ -265,6 +318,8 @@ struct Lane<'a> {
     stamp: Vec<u8>,
     /// Whether the lane has given up an attempt since the writer's last fence.
     has_abandoned: bool,
+    /// The keys that conditional writes have found, or `None` if such a key is an error.
+    existing: Option<Existing>,
 }
 
 impl<'a> Lane<'a> {
@@ -278,6 +333,7 @@ impl<'a> Lane<'a> {
             bytes_max,
             stamp: Vec::new(),
             has_abandoned: false,
+            existing: None,
         }
     }
 
@@ -390,7 +446,7 @@ impl<'a> Lane<'a> {
         // After a rejection, read all replies, so that no abandoned write is still running.
         let (mut rejection, mut at) = (None, 0);
         while at < self.sent && (rejection.is_some() || self.sent > left) {
-            match self.batches[at].receive_replies(&mut self.client)? {
+            match self.batches[at].receive_replies(&mut self.client, &mut self.existing)? {
                 Some(reason) => (rejection, at) = (Some(reason), at + 1),
                 None => {
                     self.batches.remove(at);
@@ -460,6 +516,7 @@ impl WriteBatch {
     fn receive_replies(
         &mut self,
         client: &mut RetryingClient<'_>,
+        existing: &mut Option<Existing>,
     ) -> Result<Option<Failure>, AttemptError> {
         let mut outcome = Ok(None);
         let (bytes, before) = (&self.bytes, self.writes.len());
@@ -468,7 +525,10 @@ impl WriteBatch {
                 return true;
             }
             let failure = match client.receive() {
-                Ok(reply) => check_reply(&reply, write.attempts > 1),
+                Ok(reply) => {
+                    let key = || key_of(&bytes[write.bytes.clone()]);
+                    check_reply(&reply, write.attempts > 1, existing.as_mut(), key)
+                }
                 Err(lost) => {
                     outcome = Err(AttemptError::Transient(lost));
                     return true;
@@ -508,18 +568,26 @@ impl WriteBatch {
 }
 
 /// Checks that `reply` acknowledges a write. A retry may find the key that its first attempt wrote.
-fn check_reply(reply: &Value, is_retry: bool) -> Result<(), AttemptError> {
+fn check_reply(
+    reply: &Value,
+    is_retry: bool,
+    existing: Option<&mut Existing>,
+    key: impl FnOnce() -> String,
+) -> Result<(), AttemptError> {
     let exists = match reply {
         Value::Simple(_) | Value::Int(_) => return Ok(()),
         Value::Nil => true,
         Value::Error(error) => error.starts_with("BUSYKEY"),
         _ => false,
     };
-    match (exists, is_retry) {
-        (true, true) => Ok(()),
-        (true, false) => Err(AttemptError::Permanent(KEY_EXISTS.into())),
-        (false, _) => Err(AttemptError::of(reply)),
+    match existing {
+        _ if !exists => return Err(AttemptError::of(reply)),
+        Some(existing) if is_retry => existing.uncertain += 1,
+        Some(existing) => existing.add(key),
+        None if is_retry => {}
+        None => return Err(AttemptError::Permanent(KEY_EXISTS.into())),
     }
+    Ok(())
 }
 
 /// Returns the key of an encoded write, for an error message.
