@@ -394,7 +394,21 @@ tests:
         values: 0+0x80
       - series: quorate_archive_gaps{job="quorate",instance="a"}
         values: 3+0x10 4+0x70
+      - series: quorate_archive_primary{job="quorate",instance="a"}
+        values: 1+0x80
+      - series: quorate_archive_primary{job="quorate-west",instance="c"}
+        values: 0+0x80
+      - series: quorate_archive_restorable_timestamp_seconds{job="quorate-west",instance="c"}
+        values: 0+0x20 1260+60x59
     alert_rule_test:
+      - { alertname: QuorateStandbyBehind, eval_time: 30m, exp_alerts: [] }
+      - alertname: QuorateStandbyBehind
+        eval_time: 16m
+        exp_alerts:
+          - exp_labels: { job: quorate-west, severity: warning }
+            exp_annotations:
+              summary: The standby is behind or has no data, or the cluster is fenced.
+              runbook_url: docs/operating/runbooks.md#a-standby-is-behind
       - { alertname: QuorateArchiveBehind, eval_time: 13m, exp_alerts: [] }
       - { alertname: QuorateArchiveGap, eval_time: 10m, exp_alerts: [] }
       - { alertname: QuorateArchiveGap, eval_time: 75m, exp_alerts: [] }

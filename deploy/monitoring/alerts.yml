@@ -197,12 +197,24 @@ groups:
           runbook_url: docs/operating/runbooks.md#connections-run-out
 
       - alert: QuorateArchiveBehind
-        expr: time() - max by (job) (quorate_archive_restorable_timestamp_seconds) > 120
+        expr: >-
+          time() - max by (job) (quorate_archive_restorable_timestamp_seconds) > 120
+          and max by (job) (quorate_archive_primary) == 1
         for: 2m
         labels: { severity: warning }
         annotations:
           summary: The archive lacks the writes of the last minutes.
           runbook_url: docs/operating/runbooks.md#the-archive-is-behind
+
+      - alert: QuorateStandbyBehind
+        expr: >-
+          time() - max by (job) (quorate_archive_restorable_timestamp_seconds) > 120
+          and max by (job) (quorate_archive_primary) == 0
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: The standby is behind or has no data, or the cluster is fenced.
+          runbook_url: docs/operating/runbooks.md#a-standby-is-behind
 
       - alert: QuorateArchiveGap
         expr: max by (job) (quorate_archive_gaps) > min by (job) (min_over_time(quorate_archive_gaps[1h]))

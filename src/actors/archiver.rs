@@ -11,25 +11,32 @@ mod duty;
 
 use super::env::NodeEnv;
 use super::router::Router;
-use duty::Duty;
+use super::sentinel::RoleChecked;
+use duty::Performer;
 use quorate_archive::codec::ArchiveKey;
 use quorate_archive::error::ArchiveError;
+use quorate_archive::manifest::GAP_MS;
+use quorate_archive::role::Identity;
 use quorate_archive::source;
 use quorate_base::archive::{ArchiveStatus, ClusterRole, RoleState};
 use quorate_base::error::{Error, Result};
 use quorate_base::ids::ClusterId;
 use quorate_config::{ArchiveConfig, Config, Secret};
 use quorate_store::tables::KeyHasher;
+use std::cell::Cell;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 /// How often the node checks whether it leads the catalog, and whether the role has changed.
 const LEADER_CHECK: Duration = Duration::from_millis(250);
 
 /// The delay before the archive is opened again after an error.
 const RETRY: Duration = Duration::from_secs(2);
+
+/// How long a restarted primary waits for the store before its Sentinel offers it anyway.
+const ROLE_CHECK_WAIT: Duration = Duration::from_secs(3);
 
 /// How long a problem must last before it is logged, and the interval between the warnings.
 const WARNING_DELAY: Duration = Duration::from_secs(5);
@@ -75,6 +82,23 @@ impl Archiver {
         let Ok(Some(id)) = cluster_id.wait_for(Option::is_some).await.map(|id| *id) else { return };
         let (Archiver { router, env, config, key }, hasher) =
             (&self, KeyHasher::new(self.router.config().hash_seed()));
+        let own = Identity { id: id.0, hash_seed: router.config().hash_seed() };
+        let performer = |state| Performer { router, env, config, key, hasher, own, state };
+        tokio::join!(self.check_role(performer(router.role())), self.work(performer));
+    }
+
+    /// Lets this node's Sentinel offer the cluster, unless another one was promoted while the node
+    /// was down. Applications would otherwise return to the old site until it is fenced.
+    async fn check_role(&self, performer: Performer<'_>) {
+        let Some(sentinel) = &self.router.sentinel else { return };
+        if timeout(ROLE_CHECK_WAIT, performer.is_replaced()).await != Ok(Ok(true)) {
+            sentinel.do_send(RoleChecked);
+        }
+    }
+
+    /// Performs the duty of each role for as long as this node leads the catalog.
+    async fn work<'a>(&self, performer: impl Fn(RoleState) -> Performer<'a>) {
+        let router = &self.router;
         loop {
             while !self.leads() {
                 sleep(LEADER_CHECK).await;
@@ -92,13 +116,14 @@ impl Archiver {
             router.archive.send_replace(ArchiveStatus {
                 is_active: true,
                 role: state.role,
+                epoch: state.epoch,
                 ..ArchiveStatus::default()
             });
-            let duty = Duty { router, env, config, key, hasher, id: id.0, state };
+            let (performer, has_failed) = (performer(state), Cell::new(false));
             tokio::select! {
                 biased;
-                () = self.warn_during(state) => {}
-                () = self.perform(&duty) => {}
+                () = self.watch_during(state, &has_failed) => {}
+                () = self.perform(&performer, &has_failed) => {}
             }
             router.archive.send_replace(ArchiveStatus::default());
         }
@@ -108,7 +133,7 @@ impl Archiver {
         let kind = quorate_archive::store::directory(&self.config.url)
             .map_or("", |_| "the local directory ");
         let task = match role {
-            ClusterRole::Primary => "this node is now the archiver, for",
+            ClusterRole::Primary | ClusterRole::Migrating => "this node is now the archiver, for",
             ClusterRole::Demoting => "the cluster rejects writes, and stores its last cut in",
             ClusterRole::Fenced => "the cluster rejects writes, because another one has taken over",
             ClusterRole::Standby => "the cluster is a standby, and this node follows",
@@ -122,8 +147,13 @@ impl Archiver {
         log::info!(target: "archive", "{task} {kind}{}", self.config.url);
     }
 
-    async fn perform(&self, duty: &Duty<'_>) {
-        while let Err(error) = duty.run().await {
+    async fn perform(&self, performer: &Performer<'_>, has_failed: &Cell<bool>) {
+        while let Err(error) = performer.run().await {
+            // The location, the key or the token is wrong, so no earlier claim holds either.
+            if matches!(error, ArchiveError::Usage(_)) {
+                has_failed.set(true);
+                self.router.archive.send_modify(|status| status.newest = None);
+            }
             // After a conflict, the cluster must learn at once whether it has been replaced.
             let delay =
                 if matches!(error, ArchiveError::Exists(_)) { Duration::ZERO } else { RETRY };
@@ -137,15 +167,24 @@ impl Archiver {
         self.router.leader(self.router.map().catalog) == self.router.node
     }
 
-    /// Logs lasting problems, until the node stops leading or the role changes.
-    async fn warn_during(&self, state: RoleState) {
+    /// Judges whether the cluster is behind and logs lasting problems, until the node stops leading
+    /// or the role changes.
+    async fn watch_during(&self, state: RoleState, has_failed: &Cell<bool>) {
         let effect = match state.role {
-            ClusterRole::Primary | ClusterRole::Demoting => "new writes are not restorable",
+            ClusterRole::Primary | ClusterRole::Migrating | ClusterRole::Demoting => {
+                "new writes are not restorable"
+            }
             ClusterRole::Standby => "the standby is behind",
             _ => "the cluster rejects writes",
         };
-        let mut due = Instant::now() + WARNING_DELAY;
+        let (begun, mut due) = (Instant::now(), Instant::now() + WARNING_DELAY);
         while self.leads() && self.router.role() == state {
+            let is_starting = !has_failed.get() && begun.elapsed().as_millis() < GAP_MS.into();
+            let now = (self.env.clock)().wall.0;
+            self.router.archive.send_modify(|status| {
+                let is_recent = status.newest.is_some_and(|at| now.saturating_sub(at.0) <= GAP_MS);
+                status.is_behind = !is_recent && !is_starting;
+            });
             match &self.router.archive.borrow().problem {
                 None => due = Instant::now() + WARNING_DELAY,
                 Some(problem) if Instant::now() >= due => {

@@ -27,7 +27,7 @@ pub struct NodeEnv {
     /// `TMPDIR`.
     pub scratch_directory: fn(PathBuf) -> Option<PathBuf>,
     /// Opens the object store with this URL for writing.
-    pub open_store: fn(&str) -> Result<Box<dyn Store>, ArchiveError>,
+    pub open_store: fn(url: &str, may_create: bool) -> Result<Box<dyn Store>, ArchiveError>,
     /// The wall-clock time at which the node started.
     pub started: Millis,
     /// The id of the process, for `INFO`.

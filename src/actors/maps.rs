@@ -37,7 +37,7 @@ pub fn first(config: &Config, placement: Placement, version: u32) -> ClusterMap 
         moves,
         version,
     );
-    ClusterMap { splits: config.splits, ..map }
+    ClusterMap { splits: config.splits, role: config.first_role(), ..map }
 }
 
 /// Returns the balanced placement of a new cluster.

@@ -144,9 +144,7 @@ impl Node {
         let _ = tokio::time::timeout(
             ARCHIVE_TIMEOUT,
             archive.wait_for(|status| {
-                !status.is_active
-                    || status.role != quorate_base::archive::ClusterRole::Primary
-                    || status.newest > Some(now)
+                !status.is_active || !status.role.is_primary() || status.newest > Some(now)
             }),
         )
         .await;

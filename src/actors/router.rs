@@ -379,7 +379,7 @@ impl Router {
 
     /// Returns whether the cluster is a primary or a standby.
     pub fn role(&self) -> RoleState {
-        self.config().role(self.map().role)
+        self.map().role
     }
 
     /// Sends one of the node's own batches to a destination, with an empty buffer for its replies.

@@ -6,12 +6,13 @@
 
 use crate::actors::messages::bucket::{self, BucketAddress, SetMap};
 use actix::{Actor, AsyncContext, Context, Handler, Message, MessageResult, SpawnHandle};
+use quorate_base::archive::RoleState;
 use quorate_base::ids::NodeId;
 use quorate_cluster::availability::{
     Availability, AvailabilityEvent, AvailabilityReport, HostSet, REDIAL_MAX,
 };
 use quorate_cluster::map::{ClusterMap, MemberState};
-use quorate_commands::sentinel::{SentinelNode, SentinelView};
+use quorate_commands::sentinel::{Offer, SentinelNode, SentinelView};
 use quorate_config::{Config, Node};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -28,6 +29,9 @@ const COUNT_INTERVAL: Duration = Duration::from_millis(250);
 pub struct Sentinel {
     own: NodeId,
     availability: Availability,
+    role: RoleState,
+    /// The role with which a primary has restarted, until [`RoleChecked`] arrives.
+    unchecked: Option<RoleState>,
     view: watch::Sender<Arc<SentinelView>>,
     /// The function that sends a report to a node.
     send: Option<SendReport>,
@@ -54,6 +58,11 @@ pub struct Wire(pub Vec<BucketAddress>, pub SendReport);
 #[rtype(result = "()")]
 pub struct Observed(pub AvailabilityEvent);
 
+/// A notification that the archive, if it answers, names no other cluster as the primary.
+#[derive(Message)]
+#[rtype(result = "()")]
+pub struct RoleChecked;
+
 /// Requests a channel with the current view and its changes.
 #[derive(Message)]
 #[rtype(result = "watch::Receiver<Arc<SentinelView>>")]
@@ -75,6 +84,7 @@ impl Sentinel {
         let nodes = config.nodes().iter().map(advertised).collect();
         let view = SentinelView {
             name: config.sentinel_master.clone(),
+            offer: Offer::Nothing,
             own,
             quorum,
             nodes,
@@ -85,6 +95,10 @@ impl Sentinel {
         Some(Sentinel {
             own,
             availability,
+            role: map.role,
+            unchecked: Some(map.role).filter(|state| {
+                state.role.is_primary() && state.archive.is_some() && config.archive.is_some()
+            }),
             view: watch::Sender::new(Arc::new(view)),
             send: None,
             buckets: Vec::new(),
@@ -124,6 +138,8 @@ impl Sentinel {
 
     /// Publishes a view with the nodes' current availability, if it differs from the last one.
     fn update_view(&self, mut new: SentinelView) {
+        let is_unchecked = self.unchecked == Some(self.role);
+        new.offer = if is_unchecked { Offer::Nothing } else { Offer::of(self.role) };
         self.view.send_if_modified(|view| {
             for node in &mut new.nodes {
                 let report = self.availability.report(node.id);
@@ -211,6 +227,7 @@ impl Handler<SetMap> for Sentinel {
     type Result = ();
 
     fn handle(&mut self, SetMap { map, config, .. }: SetMap, ctx: &mut Context<Self>) {
+        self.role = map.role;
         let quorum = quorum(&config, &map);
         let nodes = config.nodes().iter().map(advertised).collect();
         let view = SentinelView {
@@ -229,6 +246,16 @@ impl Handler<Observed> for Sentinel {
 
     fn handle(&mut self, Observed(event): Observed, ctx: &mut Context<Self>) {
         self.observe(event, ctx);
+    }
+}
+
+impl Handler<RoleChecked> for Sentinel {
+    type Result = ();
+
+    fn handle(&mut self, _: RoleChecked, _: &mut Context<Self>) {
+        self.unchecked = None;
+        let view = SentinelView::clone(&self.view.borrow());
+        self.update_view(view);
     }
 }
 

@@ -61,7 +61,7 @@ use crate::actors::messages::report::SessionStats;
 use crate::actors::router::Router;
 use crate::actors::submission::SubmissionQueue;
 use crate::metrics::Counters;
-use quorate_base::archive::{ClusterRole, RoleState};
+use quorate_base::archive::ClusterRole;
 use quorate_base::ids::{NodeId, PartitionId, TableIndex, TableSet};
 use quorate_base::partition_map::PartitionMap;
 use quorate_base::rules::{Rule, enabled};
@@ -203,29 +203,25 @@ impl WorkerState {
         self.scripts.configure(&settings);
         self.statistics.configure(&settings);
         self.slow.configure(&settings);
-        if settings.is_read_only() && !self.node.is_read_only() {
-            // A waiting `BLPOP` would otherwise take the first element that the follower copies.
-            self.blocked.unblock_all();
-        }
         self.node.configure(settings, limits);
     }
 
     /// Adapts this thread to a new cluster map.
-    pub fn set_map(&self, map: &ClusterMap, state: RoleState) {
-        match Some(self.node.replace_role(state))
-            .filter(|before| *before != state)
-            .map(|before| before.role)
-        {
-            Some(ClusterRole::Primary) if state.role != ClusterRole::Primary => {
-                self.blocked.unblock_all()
-            }
+    pub fn set_map(&self, map: &ClusterMap) {
+        let (before, now) = (self.node.replace_role(map.role), map.role);
+        if before.role.is_primary() && !now.role.is_primary() {
+            // Clients look for the new primary only when their connections close.
+            self.clients.close_all();
+        } else if before.role == ClusterRole::Primary && now.role == ClusterRole::Migrating {
+            // A waiting `BLPOP` would otherwise take the first element that the follower copies.
+            self.blocked.unblock_all();
+        } else if before.role == ClusterRole::Restoring && before != now {
             // A stalled `admin promote` would go on deleting keys.
-            Some(ClusterRole::Restoring) => self.clients.for_each(|client| {
+            self.clients.for_each(|client| {
                 if client.info.borrow().is_writable {
                     client.signal.kill()
                 }
-            }),
-            _ => {}
+            });
         }
         self.setup.slot_map.assign(&map.schema, map.closed_tables());
         self.logged.replace(logged_partitions(map));

@@ -330,7 +330,10 @@ async fn launch(
         scratch_directory: Some,
         clock: clocks,
         usage,
-        open_store: quorate_archive::store::open_for_writing,
+        open_store: |url, may_create| match may_create {
+            true => quorate_archive::store::open_for_writing(url),
+            false => quorate_archive::store::open(url),
+        },
         disk_space: quorate_sys::process::disk_space,
         occupied_bytes,
         thread_cpu_ms: || ThreadClock::current().ms(),

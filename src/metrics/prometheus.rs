@@ -15,7 +15,7 @@ use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Registry;
-use quorate_base::archive::{ArchiveStatus, ClusterRole};
+use quorate_base::archive::ArchiveStatus;
 use quorate_base::ids::{Millis, NodeId};
 use std::collections::BTreeMap;
 use std::fmt;
@@ -287,10 +287,10 @@ impl Scrape {
             "Unix time at which the cluster's last complete backup finished, or 0 if none has.")?;
         page.optional("quorate_archive_restorable_timestamp_seconds", self.archive.as_ref().map(|archive| gauge(archive.newest.unwrap_or_default().0 / 1000)),
             "Newest Unix time that the archive can restore. It is 0 except on the archiving node, and absent without an archive.")?;
-        page.optional("quorate_archive_primary", self.archive.as_ref().map(|archive| gauge(u64::from(archive.role == ClusterRole::Primary))),
-            "1 if the cluster accepts writes, and 0 if it is a standby or fenced. It is absent without an archive.")?;
-        page.optional("quorate_archive_gaps", self.archive.as_ref().filter(|archive| archive.newest.is_some()).map(|archive| gauge(archive.gaps)),
-            "Periods with writes that the archive cannot restore to the second. Only the archiving node has it.")?;
+        page.optional("quorate_archive_primary", self.archive.as_ref().map(|archive| gauge(u64::from(archive.role.is_primary()))),
+            "1 if the cluster is the primary, and 0 if it is a standby or fenced. It is absent without an archive.")?;
+        page.optional("quorate_archive_gaps", self.archive.as_ref().filter(|archive| archive.role.is_primary() && (archive.newest.is_some() || archive.gaps > 0)).map(|archive| gauge(archive.gaps)),
+            "Periods with writes that the archive cannot restore to the second. Planned switchovers do not count. Only the archiving node of a primary has it.")?;
         page.optional("quorate_certificate_expiry_timestamp_seconds", self.certificate_expiry.map(ConstGauge::new),
             "Unix time at which the certificate for all TLS ports expires. Absent without TLS.")?;
         page.one("quorate_log_lines_dropped", counter(self.snapshot.lines_dropped),

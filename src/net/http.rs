@@ -683,7 +683,8 @@ mod tests {
             let (ok, failed) = ("200 OK", "503 Service Unavailable");
             let passed = "[+]workers ok\n[+]formed ok\n";
             let quorum = "[-]quorum failed: no quorum is reachable, see /health\n";
-            let disk = "[+]replicas ok\n[-]disk failed: the log is waiting for the disk\n";
+            let disk =
+                "[+]replicas ok\n[+]role ok\n[-]disk failed: the log is waiting for the disk\n";
             let expired = "[-]certificate failed: it has expired: renew it and send SIGHUP\n";
             let shutdown = "[+]drain ok\n[-]shutdown failed: the node is shutting down\n";
             for (path, status, body) in [

@@ -393,9 +393,8 @@ fn abandoned_migration_leaves_the_cluster_to_its_clients() {
     follower.until("it awaits a snapshot", |_| writer.call("INFO").contains("wait_bgsave"));
     writer.call("ACL SETUSER default -psync");
     writer.call("CLIENT KILL TYPE replica");
-    follower.fails_with("CLUSTER UNHOLD follow");
-    client.call("CLUSTER UNHOLD follow");
-    client.call("CONFIG RESET quorate-read-only");
+    follower.fails_with("run `admin promote`");
+    crate::operations::admin_ok(&cluster, &["promote"]);
     client.call("SET precious 2");
     writer.call("ACL SETUSER default +psync");
     Follower::start(&cluster, &url, &[]).fails_with("was removed");

@@ -592,7 +592,7 @@ async fn serve(
         scratch_directory: |_| None,
         clock,
         usage: || None,
-        open_store: crate::object_store::open,
+        open_store: |url, _| crate::object_store::open(url),
         disk_space: |_| with_running(Machine::disk_space),
         occupied_bytes: |_| with_running(Machine::occupied_bytes),
         thread_cpu_ms: || None,

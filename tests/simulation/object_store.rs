@@ -8,7 +8,7 @@ use quorate_archive::error::{ArchiveError, Result};
 use quorate_archive::store::Store;
 use std::cell::RefCell;
 use std::fs;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tempfile::TempDir;
 
@@ -17,10 +17,14 @@ use tempfile::TempDir;
 pub struct StoreState {
     /// Whether every request fails.
     pub is_down: bool,
+    /// Whether the nodes reach another directory, as if a mount were missing.
+    pub is_unmounted: bool,
     /// No object can be created whose name contains this text.
     pub refused: Option<&'static str>,
     /// Whether the store ignores `If-None-Match`, as some S3 implementations do.
     pub overwrites: bool,
+    /// The number of objects at which the store is full.
+    pub capacity: Option<usize>,
     /// The number of a checker's reads that succeed before one fails.
     pub reads_left: Option<u32>,
     /// The percentage of requests that fail, lose their reply, or take seconds.
@@ -64,12 +68,25 @@ pub fn inspect(url: &str) -> Box<dyn Store> {
     Box::new(Directory { root: directory(url), is_faulty: false })
 }
 
+/// Returns the number of objects in and below a directory.
+pub fn count(path: &Path) -> usize {
+    let entries = fs::read_dir(path).map(|entries| entries.map(|one| count(&one.unwrap().path())));
+    entries.map_or(path.exists().into(), Iterator::sum)
+}
+
 struct Directory {
     root: PathBuf,
     is_faulty: bool,
 }
 
 impl Directory {
+    fn path(&self, name: &str) -> PathBuf {
+        match self.is_faulty && with_store(|state| state.is_unmounted) {
+            true => directory("mount point").join(name),
+            false => self.root.join(name),
+        }
+    }
+
     async fn serve<T>(&self, request: impl FnOnce() -> Result<T>) -> Result<T> {
         if !self.is_faulty {
             return request();
@@ -95,10 +112,13 @@ impl Directory {
 
 impl Store for Directory {
     fn create<'a>(&'a self, name: &'a str, bytes: Bytes) -> BoxFuture<'a, Result<()>> {
-        let path = self.root.join(name);
         self.serve(move || {
+            let path = self.path(name);
             if with_store(|state| state.refused).is_some_and(|text| name.contains(text)) {
                 return Err(ArchiveError::Unavailable("the upload has failed".into()));
+            }
+            if with_store(|state| state.capacity).is_some_and(|max| count(&self.root) >= max) {
+                return Err(ArchiveError::Unavailable("no space is left".into()));
             }
             fs::create_dir_all(path.parent().unwrap()).unwrap();
             (!path.exists() || with_store(|state| state.overwrites))
@@ -113,7 +133,7 @@ impl Store for Directory {
             if !self.is_faulty && with_store(StoreState::breaks_read) {
                 return Err(ArchiveError::Unavailable("the download has failed".into()));
             }
-            fs::read(self.root.join(name))
+            fs::read(self.path(name))
                 .map(Bytes::from)
                 .map_err(|_| ArchiveError::Missing(name.into()))
         })
@@ -122,7 +142,7 @@ impl Store for Directory {
 
     fn list<'a>(&'a self, directory: &'a str) -> BoxFuture<'a, Result<Vec<String>>> {
         self.serve(move || {
-            let entries = fs::read_dir(self.root.join(directory)).into_iter().flatten();
+            let entries = fs::read_dir(self.path(directory)).into_iter().flatten();
             let mut names: Vec<_> = entries
                 .map(|entry| format!("{directory}/{}", entry.unwrap().file_name().display()))
                 .collect();
@@ -134,7 +154,7 @@ impl Store for Directory {
 
     fn delete<'a>(&'a self, names: &'a [String]) -> BoxFuture<'a, Result<()>> {
         self.serve(|| {
-            for path in names.iter().map(|name| self.root.join(name)) {
+            for path in names.iter().map(|name| self.path(name)) {
                 let _ =
                     fs::remove_file(&path).and_then(|()| fs::remove_dir(path.parent().unwrap()));
             }

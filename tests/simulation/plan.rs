@@ -52,6 +52,38 @@ pub struct Timing {
     pub has_skew: bool,
 }
 
+/// The id of the first node of a standby.
+const STANDBY_IDS: u16 = 21;
+
+/// A second cluster that follows the archive of the first.
+#[derive(Debug)]
+pub struct StandbyPlan {
+    pub nodes: Vec<u16>,
+    /// The faults, whose nodes are counted from 1 within this cluster.
+    pub faults: Vec<Fault>,
+    yaml: String,
+}
+
+impl StandbyPlan {
+    /// Chooses a standby for the cluster with the file `primary`, whose faults end at `duration`.
+    fn new(rng: &mut Rng, primary: &str, kinds: &[FaultKind], duration: Duration) -> StandbyPlan {
+        let (count, partitions) = (pick(rng, &[1, 3]), pick(rng, &[1, 2, 4]));
+        let shape = Shape { nodes: count, replicas: count, workers: rng.usize(1..=2), partitions };
+        let nodes = Vec::from_iter(STANDBY_IDS..STANDBY_IDS + count);
+        let own = yaml(&shape, &nodes, &[Workload::Standby], rng);
+        // Both sites need the same name, which is the first line.
+        let lines = primary.lines().take(1).chain(own.lines().skip(1));
+        let yaml = Vec::from_iter(lines).join("\n").replace("url:", "standby: true, url:");
+        let (mut faults, _) = faults::schedule(rng, &shape, kinds);
+        faults.retain(|fault| fault.start + fault.length <= duration);
+        StandbyPlan { nodes, faults, yaml }
+    }
+
+    pub fn config(&self) -> Config {
+        parse(&self.yaml)
+    }
+}
+
 /// Everything that determines a run.
 #[derive(Debug)]
 pub struct Plan {
@@ -61,6 +93,7 @@ pub struct Plan {
     pub timing: Timing,
     pub workloads: Vec<Workload>,
     pub faults: Vec<Fault>,
+    pub standby: Option<StandbyPlan>,
     /// The time at which the last fault is repaired and the clients stop.
     pub duration: Duration,
     /// The nodes' `cluster.yaml`.
@@ -113,7 +146,7 @@ impl Plan {
         };
         // Faults strike all machines, and must spare the data of the smallest cluster.
         let machines = Shape { nodes: membership.machines, replicas: membership.replicas, ..shape };
-        let yaml = yaml(&machines, &workloads, rng) + &tables;
+        let yaml = yaml(&machines, &Vec::from_iter(1..=machines.nodes), &workloads, rng) + &tables;
         let memory_bytes = pick(rng, &[0, 0, 32 << 20]);
         let (mut faults, duration) = faults::schedule(&mut schedule, &machines, &overrides.faults);
         if may_lose_acknowledged_entries(&parse(&yaml)) {
@@ -123,8 +156,12 @@ impl Plan {
         if rng.u8(..10) == 0 {
             faults.retain(|fault| fault.start > QUIET_START);
         }
+        let standby = workloads
+            .contains(&Workload::Standby)
+            .then(|| StandbyPlan::new(&mut root, &yaml, &overrides.faults, duration));
         Plan {
             seed,
+            standby,
             shape,
             membership,
             timing,
@@ -185,6 +222,10 @@ impl Plan {
         trace!("plan", "{:?}", self.membership);
         self.yaml.lines().for_each(|line| trace!("config", "{line}"));
         self.faults.iter().for_each(|fault| trace!("schedule", "{fault}"));
+        if let Some(standby) = &self.standby {
+            standby.yaml.lines().for_each(|line| trace!("config", "standby: {line}"));
+            standby.faults.iter().for_each(|fault| trace!("schedule", "standby: {fault}"));
+        }
     }
 }
 
@@ -198,11 +239,11 @@ fn may_lose_acknowledged_entries(config: &Config) -> bool {
     classes.any(|class| !class.is_eventual() && class.durability == Durability::Interval)
 }
 
-fn yaml(shape: &Shape, workloads: &[Workload], rng: &mut Rng) -> String {
-    let Shape { nodes, replicas, workers, partitions } = shape;
+fn yaml(shape: &Shape, ids: &[u16], workloads: &[Workload], rng: &mut Rng) -> String {
+    let Shape { replicas, workers, partitions, .. } = shape;
     // The name seeds the placement of keys.
     let mut text = format!("cluster: simulated-{}\ninsecure: true\nnodes:\n", rng.u16(..));
-    for id in 1..=*nodes {
+    for &id in ids {
         let mut ports = format!("client: {CLIENT_PORT}, peer: {PEER_PORT}, http: {HTTP_PORT}");
         if workloads.contains(&Workload::Operator) {
             write!(ports, ", sentinel: {SENTINEL_PORT}, cluster_client: {CLUSTER_PORT}").unwrap();
@@ -215,7 +256,7 @@ fn yaml(shape: &Shape, workloads: &[Workload], rng: &mut Rng) -> String {
     }
     writeln!(text, "defaults: {{ replicas: {replicas}, durability: sync }}").unwrap();
     writeln!(text, "limits: {{ pipeline: {} }}", pick(rng, &[4, 64, 4096])).unwrap();
-    if workloads.contains(&Workload::Backup) {
+    if workloads.contains(&Workload::Backup) || workloads.contains(&Workload::Standby) {
         writeln!(text, "archive: {{ url: archive, retention: {} }}", pick(rng, &["10s", "1h"]))
             .unwrap();
     }

@@ -16,6 +16,7 @@ use crate::{entropy, machine, membership, trace, workloads};
 use fastrand::Rng;
 use futures::FutureExt;
 use futures::future::{join_all, try_join_all};
+use quorate_cluster::version::NEWEST;
 use quorate_transport::socket::network;
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -187,8 +188,18 @@ pub fn run(plan: Plan) -> ! {
         add_host(&mut sim, machine.clone());
         machines.push(machine);
     }
+    let mut standby = Vec::new();
+    for (site, &id) in
+        plan.standby.iter().flat_map(|site| site.nodes.iter().map(move |id| (site, id)))
+    {
+        let (address, config) = (sim.lookup(host(id)), Arc::new(site.config()));
+        let machine = Machine::new(id, address, config, (true, NEWEST), plan.timing, rng.fork());
+        standby.push(Rc::new(machine));
+    }
+    standby.iter().for_each(|machine| add_host(&mut sim, machine.clone()));
     sim.client("clients", async move {
-        if let Err(Violation { property, detail }) = direct(plan, machines.into(), rng).await {
+        let run = direct(plan, machines.into(), standby.into(), rng);
+        if let Err(Violation { property, detail }) = run.await {
             fail(property, &detail);
         }
         Ok(())
@@ -204,18 +215,26 @@ pub fn run(plan: Plan) -> ! {
 }
 
 /// Injects the faults and runs the workloads.
-async fn direct(plan: Plan, machines: Rc<[Rc<Machine>]>, rng: Rng) -> Result<(), Violation> {
+async fn direct(
+    plan: Plan,
+    machines: Rc<[Rc<Machine>]>,
+    standby: Rc<[Rc<Machine>]>,
+    rng: Rng,
+) -> Result<(), Violation> {
     let (begun, (healed, is_healed)) = (Instant::now(), watch::channel(false));
     let (plan, rng) = (Rc::new(plan), Rc::new(RefCell::new(rng)));
     let context = Context { plan: plan.clone(), machines, begun, is_healed, rng };
     let inject = |fault| spawn_local(Fault::run(fault, context.machines.clone(), begun));
-    let faults: Vec<_> = plan.faults.iter().cloned().map(inject).collect();
+    let mut faults: Vec<_> = plan.faults.iter().cloned().map(inject).collect();
+    for fault in plan.standby.iter().flat_map(|site| &site.faults) {
+        faults.push(spawn_local(fault.clone().run(standby.clone(), begun)));
+    }
     let have_faults_ended = Cell::new(false);
     let repair = async {
         join_all(faults).await;
         sleep_until(begun + plan.duration).await;
         // A sync that has not failed yet must not fail during the checks.
-        context.machines.iter().for_each(|machine| machine.cancel_sync_failure());
+        context.machines.iter().chain(&*standby).for_each(|machine| machine.cancel_sync_failure());
         have_faults_ended.set(true);
         Ok(())
     };

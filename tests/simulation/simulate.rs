@@ -130,8 +130,8 @@ impl Overrides {
         let with_keys = all.iter().filter(|workload| **workload != Workload::Splits).count();
         if (1..all.len()).any(|at| all[..at].contains(&all[at])) {
             usage_error("a workload can run only once");
-        } else if with_keys > 1 && all.iter().any(|workload| workload.flushes()) {
-            usage_error("flush and commands delete the keys of other workloads: add only splits");
+        } else if with_keys > 1 && all.iter().any(|workload| workload.runs_alone()) {
+            usage_error("flush, commands and standby disturb other workloads: add only splits");
         }
     }
 }

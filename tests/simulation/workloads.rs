@@ -23,6 +23,7 @@ mod operator;
 mod priorities;
 mod pubsub;
 mod splits;
+mod standby;
 mod tables;
 mod tracking;
 mod writes;
@@ -88,13 +89,15 @@ pub enum Workload {
     Operator,
     Tables,
     Commands,
+    Standby,
     Splits,
 }
 
 impl Workload {
-    /// Returns whether the workload sends `FLUSHALL`, which would delete the keys of any other.
-    pub fn flushes(self) -> bool {
-        matches!(self, Workload::Flush | Workload::Commands)
+    /// Returns whether the workload would disturb any other, because it sends `FLUSHALL` or makes
+    /// the cluster read-only.
+    pub fn runs_alone(self) -> bool {
+        matches!(self, Workload::Flush | Workload::Commands | Workload::Standby)
     }
 }
 
@@ -107,7 +110,7 @@ pub fn choose(rng: &mut fastrand::Rng, shape: &Shape) -> Vec<Workload> {
     all.push(Workload::Commands);
     rng.shuffle(&mut all);
     all.truncate(rng.usize(1..=3));
-    if let Some(alone) = all.iter().find(|workload| workload.flushes()) {
+    if let Some(alone) = all.iter().find(|workload| workload.runs_alone()) {
         all = vec![*alone];
     }
     all.extend((shape.replicas > 1 && rng.bool()).then_some(Workload::Splits));
@@ -181,6 +184,7 @@ pub async fn run(workload: Workload, context: Context) -> Checked {
         Workload::Functions => functions::run(context).await,
         Workload::Operator => operator::run(context).await,
         Workload::Commands => commands::run(context).await,
+        Workload::Standby => standby::run(context).await,
         Workload::Splits => splits::run(context).await,
         Workload::Tables => tables::run(context).await,
     }

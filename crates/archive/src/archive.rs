@@ -7,12 +7,17 @@ use crate::source::encode;
 use crate::store::{LOG, SNAPSHOTS, Store};
 use bytes::Bytes;
 use quorate_base::ids::PartitionId;
+use quorate_base::rules::{Rule, enabled};
 use quorate_partition::tail::LogRun;
 use rmp_serde::decode::Error as DecodeError;
 use std::collections::BTreeSet;
 
-/// The empty object whose envelope has the archive's id.
-pub(crate) const OWNER: &str = "owner";
+/// The object whose envelope has the archive's id, and whose content is the id of the cluster that
+/// has created it. Its presence shows that a request has reached the right place.
+const OWNER: &str = "owner";
+
+/// The object with which a node checks that the store refuses to overwrite objects.
+const PROBE: &str = "probe";
 
 /// The number of segments in one directory. A week has 600,000 segments, yet two listings find the
 /// newest.
@@ -82,6 +87,20 @@ fn decode_segment(mut content: &[u8]) -> std::result::Result<Segment, DecodeErro
     Ok(segment)
 }
 
+/// The contents of a location.
+#[derive(Debug, Default)]
+pub struct Found {
+    /// The id of its archive.
+    pub id: Option<u64>,
+    /// The cluster that has created the archive, unless the object that records it is lost.
+    pub creator: Option<u64>,
+    /// The [newest manifest](Archive::head).
+    pub head: Option<Manifest>,
+    /// Whether the location has more than strays. A node that loses its mount writes one segment to
+    /// the empty mount point before it notices.
+    pub is_established: bool,
+}
+
 /// An open archive or backup. All methods fail if the store does, or if an object is missing or
 /// damaged.
 pub struct Archive {
@@ -93,20 +112,12 @@ impl Archive {
     /// Opens an existing archive for reading.
     pub async fn open(store: Box<dyn Store>, key: Option<ArchiveKey>) -> Result<Archive> {
         let mut archive = Archive::new(store, Codec { id: 0, key });
+        let last = segment_name(archive.last_sequence().await?.ok_or_else(no_backup)?);
         // Every object has the id, so the loss of one small object does not lose the archive.
-        let mut opened = Ok(());
-        for name in
-            [OWNER.to_owned(), segment_name(archive.last_sequence().await?.ok_or_else(no_backup)?)]
-        {
-            opened = archive.store.get(&name).await.and_then(|object| {
-                archive.codec.id = Codec::id_of(&object);
-                archive.codec.open(&name, &object).map(drop)
-            });
-            if !opened.as_ref().is_err_and(ArchiveError::is_loss) {
-                break;
-            }
+        if archive.identify(OWNER).await?.is_none() && archive.identify(&last).await?.is_none() {
+            archive.read(&last).await?;
         }
-        opened.map(|()| archive)
+        Ok(archive)
     }
 
     /// Prepares to write. [`Archive::claim`] must follow.
@@ -114,16 +125,48 @@ impl Archive {
         Archive { store, codec }
     }
 
-    /// Prepares to continue an archive, or to create it with the id in `codec`. Returns its newest
-    /// manifest, which names the cluster that may write.
-    pub async fn resume(
-        store: Box<dyn Store>,
-        codec: Codec,
-    ) -> Result<(Archive, Option<Manifest>)> {
+    /// Prepares to continue an archive, or to create one with the id in `codec`.
+    pub async fn resume(store: Box<dyn Store>, codec: Codec) -> Result<(Archive, Found)> {
         let mut archive = Archive::new(store, codec);
-        let Some(sequence) = archive.last_sequence().await? else { return Ok((archive, None)) };
-        archive.codec.id = archive.id_in(&segment_name(sequence)).await?;
-        archive.manifest(sequence).await.map(|head| (archive, Some(head)))
+        let owner = archive.identify(OWNER).await?;
+        let creator = owner.map(|content| content.try_into().map_or(0, u64::from_le_bytes));
+        let mut is_identified = creator.is_some();
+        if !is_identified && let Some(last) = archive.last_sequence().await? {
+            is_identified = archive.identify(&segment_name(last)).await?.is_some();
+        }
+        let head = archive.head().await?;
+        let is_established = match (creator, &head) {
+            (None, Some(Manifest { oldest, mark, .. })) if *oldest < mark.sequence => {
+                archive.first_readable(*oldest..=*oldest).await?.0.is_some()
+            }
+            _ => creator.is_some(),
+        };
+        let id = is_identified.then(|| archive.id());
+        Ok((archive, Found { id, creator, head, is_established }))
+    }
+
+    /// Adopts the id of an object, and returns its content. Returns `None` if the object is lost.
+    async fn identify(&mut self, name: &str) -> Result<Option<Vec<u8>>> {
+        let opened = self.store.get(name).await.and_then(|object| {
+            let codec = Codec { id: Codec::id_of(&object), ..self.codec.clone() };
+            let content = codec.open(name, &object)?;
+            self.codec = codec;
+            Ok(content)
+        });
+        match opened {
+            Err(error) if error.is_loss() => Ok(None),
+            opened => opened.map(Some),
+        }
+    }
+
+    /// Returns the newest manifest, which names the cluster that may write. If the newest segments
+    /// are damaged, returns the manifest that stands in for them.
+    pub(crate) async fn head(&self) -> Result<Option<Manifest>> {
+        let Some(last) = self.last_sequence().await? else { return Ok(None) };
+        let (head, loss) = self.first_readable((0..=last).rev()).await?;
+        let mut head = head.ok_or_else(|| loss.unwrap_or_else(no_backup))?;
+        head.lose_segments_up_to(last);
+        Ok(Some(head))
     }
 
     /// Returns the id that all of its objects have.
@@ -132,17 +175,33 @@ impl Archive {
     }
 
     /// Marks the location as this archive's, unless it belongs to another cluster or backup.
-    pub async fn claim(&self) -> Result<()> {
-        // The object exists by the second attempt, which shows whether the store refuses to
-        // overwrite it.
+    /// `creator` is the cluster's id, or 0 for a manual backup.
+    pub async fn claim(&self, creator: u64) -> Result<()> {
+        self.create_twice(OWNER, &creator.to_le_bytes()).await?;
+        match Codec::id_of(&self.store.get(OWNER).await?) == self.codec.id {
+            true => self.read(OWNER).await.map(drop),
+            false => Err(foreign()),
+        }
+    }
+
+    /// Claims the location of an archive again, because the mark is missing or damaged.
+    pub async fn reclaim(&self, creator: u64) -> Result<()> {
+        if let Err(ArchiveError::Damaged(..)) = self.read(OWNER).await {
+            self.store.delete(&[OWNER.into()]).await?;
+        }
+        self.claim(creator).await
+    }
+
+    /// Fails unless the store refuses to overwrite an object.
+    pub(crate) async fn check_conditional_writes(&self) -> Result<()> {
+        self.create_twice(PROBE, &[]).await
+    }
+
+    /// Creates an object unless it exists. It exists by the second attempt, which must then fail.
+    async fn create_twice(&self, name: &str, content: &[u8]) -> Result<()> {
         for _ in 0..2 {
-            match self.store.create(OWNER, self.codec.seal(OWNER, &[])?).await {
-                Err(ArchiveError::Exists(_)) => {
-                    if self.id_in(OWNER).await? != self.codec.id {
-                        return Err(foreign());
-                    }
-                    return self.read(OWNER).await.map(drop);
-                }
+            match self.store.create(name, self.codec.seal(name, content)?).await {
+                Err(ArchiveError::Exists(_)) => return Ok(()),
                 created => created?,
             }
         }
@@ -153,17 +212,13 @@ impl Archive {
         ))
     }
 
-    async fn id_in(&self, name: &str) -> Result<u64> {
-        let object = &self.store.get(name).await?;
-        let id = Codec::id_of(object);
-        if let Err(error) = (Codec { id, key: None }).open(name, object)
-            && error.is_loss()
-        {
-            return Err(ArchiveError::Usage(format!(
-                "{error}; delete that object to continue the archive"
-            )));
+    /// Fails unless the location still has this archive. A lost mount or an emptied bucket accepts
+    /// writes and reports objects as missing, so neither result means anything without this check.
+    pub(crate) async fn check_location(&self) -> Result<()> {
+        match self.read(OWNER).await {
+            Err(error) if error.is_loss() => Err(moved()),
+            read => read.map(drop),
         }
-        Ok(id)
     }
 
     /// Returns whether the location has no objects, of an archive or of anything else.
@@ -306,6 +361,20 @@ impl Archive {
             created => created,
         }
     }
+
+    /// Stores a new object, reads it back, and checks that it has arrived in this archive.
+    pub async fn create_checked(&self, sealed @ (name, object): &(String, Bytes)) -> Result<()> {
+        self.create(sealed).await?;
+        if !enabled(Rule::WritesAreReadBack) {
+            return Ok(());
+        }
+        let read = self.store.get(name).await;
+        self.check_location().await?;
+        match read? == object {
+            true => Ok(()),
+            false => Err(ArchiveError::damaged(name, "the store returns other bytes than it got")),
+        }
+    }
 }
 
 /// Returns the error for a location without a restorable moment.
@@ -319,8 +388,18 @@ pub(crate) fn no_backup() -> ArchiveError {
 /// Returns the error for an archive that this cluster may not write.
 pub(crate) fn foreign() -> ArchiveError {
     ArchiveError::Usage(
-        "the archive belongs to another cluster: give this cluster a new location, or set \
-         archive.standby"
+        "the archive belongs to another cluster: give this cluster an empty location, or make it \
+         a standby with `admin demote --force`"
+            .into(),
+    )
+}
+
+/// Returns the error for a location that lacks the archive which the cluster remembers.
+pub(crate) fn moved() -> ArchiveError {
+    ArchiveError::Usage(
+        "the location lacks this cluster's archive: mount it, or correct archive.url; if it is \
+         lost, run `admin new-archive` on the primary, and then `admin demote --force` on each \
+         standby"
             .into(),
     )
 }

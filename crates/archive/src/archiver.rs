@@ -1,29 +1,34 @@
 //! The archiver, which copies a running cluster into its archive in object storage.
 //!
-//! Five loops run concurrently, so that the log does not wait for a slow snapshot. They:
+//! Six loops run concurrently, so that the log does not wait for a slow snapshot. They:
 //!
 //! - store the new log entries as a *segment*, about once a second;
 //! - store snapshots;
-//! - check for missing objects, and delete expired ones;
+//! - delete expired objects;
+//! - read the stored objects back, to find lost ones;
 //! - renew the [token](Source::renew_token) that locks out clusters started from copied disks;
-//! - watch for another writer.
+//! - watch for another writer, and for the loss of the location.
+//!
+//! An object counts as stored once it has been read back, and the location has then been found to
+//! have this archive. Only then does the status advance, and do the replicas free their entries.
 //!
 //! The newest segment records the archiver's progress, so any node can take over. Suppose that node
 //! 2 takes over after segment 7 while node 1 still runs. Both try to create segment 8, and the
 //! store accepts only one. Either version is correct, because both have only committed entries. The
 //! loser must start again from the stored segment.
 
-use crate::archive::{Archive, OWNER, PART_BYTES, PackedRuns, foreign, segment_name};
+mod scrub;
+
+use crate::archive::{Archive, PART_BYTES, PackedRuns, segment_name};
 use crate::error::{ArchiveError, Result};
 use crate::manifest::{Base, Blob, Catalog, Chain, Manifest, Upload};
 use crate::pacing::{CutPacer, INTERVAL};
 use crate::retention;
 use crate::source::{ChunkRequest, Request, Response, Scope, Source};
 
-use futures::future::{join_all, try_join4};
-use quorate_base::archive::{ArchiveStatus, ClusterRole};
-use quorate_base::ids::PartitionId;
-
+use futures::future::{join_all, try_join5};
+use quorate_base::archive::ArchiveStatus;
+use quorate_base::ids::{Millis, PartitionId};
 use quorate_partition::tail::LogEnd;
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -49,15 +54,11 @@ const SNAPSHOT_SPAN_MAX: Duration = Duration::from_secs(24 * 3600);
 /// The longest interval between two searches for objects to delete.
 const CLEANUP_INTERVAL_MAX: Duration = Duration::from_secs(600);
 
-/// The number of cleanups between two checks for missing objects, which take a request for each
-/// snapshot.
-const CLEANUPS_PER_CHECK: u64 = 6;
-
 /// The interval between two tokens while the cluster has writes.
 const TOKEN_INTERVAL: Duration = Duration::from_secs(30);
 
-/// The interval at which an idle primary notices a promotion. A busy one notices it at its next
-/// segment.
+/// The interval at which an idle primary notices a promotion, or the loss of its archive. A busy one
+/// notices both at its next segment.
 const WATCH_INTERVAL: Duration = Duration::from_secs(15);
 
 const UPLOADING: &str = "snapshots are being uploaded";
@@ -65,14 +66,8 @@ const UPLOADING: &str = "snapshots are being uploaded";
 /// The fixed inputs of an archiver.
 #[derive(Clone, Debug)]
 pub struct ArchiverSetup {
-    /// The cluster's name.
-    pub cluster: String,
-    /// The cluster's id.
-    pub id: u64,
     /// Whether the cluster has stopped accepting writes, so that the archiver stores a final cut.
     pub is_demoting: bool,
-    /// The seed of the cluster's key hashes.
-    pub hash_seed: u64,
     /// The partition with the catalog, if it has a log.
     pub catalog: Option<PartitionId>,
     /// How long each moment stays restorable.
@@ -81,54 +76,36 @@ pub struct ArchiverSetup {
     pub segment_bytes: usize,
 }
 
-/// Continues an archive after `head`, its newest manifest. Runs until the cluster's role must
-/// change, and returns the new role: `Standby` once a demoted cluster has stored its last writes,
-/// or `Fenced` if another cluster has taken over the archive.
+/// Continues an archive after `head`, its newest manifest, whose writer must be this cluster.
+/// Returns once a demoted cluster has stored its last writes.
 ///
 /// The store should [retry](crate::store::RetryingStore) by itself.
 ///
 /// # Errors
-/// Fails if the archive cannot be opened, if it belongs to an unrelated cluster, or if another
-/// archiver has advanced it. The caller should then start again.
+/// Fails if the location has lost the archive, or if another archiver has advanced it. The caller
+/// should then start again.
 pub async fn run(
     archive: &Archive,
-    head: Option<Manifest>,
+    head: Manifest,
     source: &dyn Source,
     setup: &ArchiverSetup,
     status: &watch::Sender<ArchiveStatus>,
-) -> Result<ClusterRole> {
-    let mut draft = Manifest {
-        cluster: setup.cluster.clone(),
-        hash_seed: setup.hash_seed,
-        ..Manifest::default()
-    };
-    draft.writer.id = setup.id;
-    if let Some(head) = head {
-        draft = head;
-        draft.advance();
-    }
-    if draft.writer.id != setup.id {
-        return if draft.writer.former.contains_key(&setup.id) {
-            Ok(ClusterRole::Fenced)
-        } else {
-            Err(foreign())
-        };
-    }
+) -> Result<()> {
+    let (stored, mut draft) = (head.mark.sequence, head);
+    draft.advance();
     draft.writer.is_final = false;
-    archive.claim().await?;
     draft.token = source.renew_token(draft.token).await?;
     draft.catalog = setup.catalog.map_or(Catalog::None, Catalog::Partition);
-    status.send_modify(|status| {
-        (status.newest, status.gaps) = (draft.newest.map(|(_, time)| time), draft.gaps)
-    });
     let archiver = Archiver {
         archive,
         source,
         setup,
         status,
         started: (Instant::now(), draft.mark.uptime),
-        stored: Cell::new(draft.newest.map(|_| (draft.oldest, draft.mark.sequence - 1))),
+        stored: Cell::new(stored),
         is_edited: Cell::new(false),
+        is_listed: Cell::new(false),
+        is_watching: Cell::new(false),
         draft: RefCell::new(draft),
         uploads: RefCell::default(),
     };
@@ -141,15 +118,16 @@ pub async fn run(
         reached: BTreeSet::new(),
         pacer: CutPacer::new(Instant::now()),
     };
-    let others = try_join4(
+    let others = try_join5(
         archiver.store_snapshots(),
-        archiver.maintain_objects(),
+        archiver.delete_expired(),
+        archiver.scrub(),
         archiver.renew_tokens(),
         archiver.watch_for_writers(),
     );
     tokio::select! {
         biased;
-        finished = log.run() => finished.map(|()| ClusterRole::Standby),
+        finished = log.run() => finished,
         Err(error) = others => Err(error),
     }
 }
@@ -164,10 +142,16 @@ struct Archiver<'a> {
     started: (Instant, u64),
     /// The manifest of the next segment.
     draft: RefCell<Manifest>,
-    /// The oldest cut and the number of the last stored segment, once any cut is restorable.
-    stored: Cell<Option<(u64, u64)>>,
+    /// The number of the last stored segment.
+    stored: Cell<u64>,
     /// Whether the draft must be stored even if the cluster is idle.
     is_edited: Cell<bool>,
+    /// Whether the objects of earlier archivers have been found to exist. Until then, the status
+    /// calls nothing restorable.
+    is_listed: Cell<bool>,
+    /// Whether a check of the location awaits the store's reply. The status of an idle cluster does
+    /// not advance meanwhile.
+    is_watching: Cell<bool>,
     uploads: RefCell<BTreeMap<PartitionId, Upload>>,
 }
 
@@ -183,6 +167,27 @@ impl Archiver<'_> {
 
     fn report(&self, problem: String) {
         self.status.send_modify(|status| status.problem = Some(problem));
+    }
+
+    /// Returns the archive's uptime in ms.
+    fn uptime(&self) -> u64 {
+        let (started, uptime) = self.started;
+        uptime.saturating_add(started.elapsed().as_millis() as u64)
+    }
+
+    /// Reports what a stored draft can restore. `confirmed` is a later time at which its newest cut
+    /// was still the cluster's state.
+    fn publish(&self, draft: &Manifest, confirmed: Option<Millis>) {
+        self.status.send_modify(|status| {
+            status.gaps = draft.gaps;
+            if let Some(damage) = draft.open_damage() {
+                status.newest = damage.from;
+                status.problem =
+                    Some(format!("{} is missing or damaged; {UPLOADING}", damage.object));
+            } else if self.is_listed.get() {
+                status.newest = confirmed.or(status.newest).or(draft.last_restorable());
+            }
+        });
     }
 
     async fn store_snapshots(&self) -> Result<Infallible> {
@@ -244,7 +249,7 @@ impl Archiver<'_> {
             part.extend_from_slice(&chunk);
             if chunk.is_empty() || part.len() >= PART_BYTES.min(self.setup.segment_bytes) {
                 let object = self.archive.seal_part(&mut blob, &std::mem::take(&mut part))?;
-                self.archive.create(&object).await?;
+                self.archive.create_checked(&object).await?;
             }
             if chunk.is_empty() {
                 return Ok(Some((blob, index)));
@@ -256,11 +261,14 @@ impl Archiver<'_> {
     async fn watch_for_writers(&self) -> Result<Infallible> {
         loop {
             sleep(WATCH_INTERVAL).await;
+            self.is_watching.set(true);
+            self.archive.check_location().await?;
             if let Ok(Some(last)) = self.archive.last_sequence().await
                 && last >= self.draft.borrow().mark.sequence
             {
                 return Err(ArchiveError::Exists(segment_name(last)));
             }
+            self.is_watching.set(false);
         }
     }
 
@@ -278,60 +286,31 @@ impl Archiver<'_> {
                 // The catalog keeps only the last few tokens, and must not forget the one in the
                 // newest segment.
                 let next = self.draft.borrow().mark.sequence;
-                while self.stored.get().is_none_or(|(_, last)| last < next) {
+                while self.stored.get() < next {
                     sleep(INTERVAL).await;
                 }
             }
         }
     }
 
-    async fn maintain_objects(&self) -> Result<Infallible> {
-        let (mut cleaned, mut rounds) = (None, 0_u64);
+    async fn delete_expired(&self) -> Result<Infallible> {
+        let mut cleaned = None;
         loop {
-            if !rounds.is_multiple_of(CLEANUPS_PER_CHECK)
-                || self.replace_broken_chains().await.is_ok()
-            {
-                rounds += 1;
-            }
             sleep((self.setup.retention / 8).min(CLEANUP_INTERVAL_MAX)).await;
-            if let Err(error) = self.archive.read(OWNER).await
-                && error.is_loss()
-            {
-                return Err(error);
-            }
             if let Err(error) = self.expire(&mut cleaned).await {
                 log::warn!(target: "archive", "cannot delete old objects: {error}");
             }
         }
     }
 
-    /// Starts the chains again that need an object which has disappeared from the store.
-    async fn replace_broken_chains(&self) -> Result<()> {
-        let (Some((_, last)), chains) = (self.stored.get(), self.draft.borrow().chains.clone())
-        else {
-            return Ok(());
-        };
-        for (id, name) in retention::broken_chains(self.archive, &chains, last).await? {
-            log::warn!(target: "archive", "partition {id}: {name} is missing; starting again from a snapshot");
-            let Some(end) = self.draft.borrow().chains.0.get(&id).map(|chain| chain.end.clone())
-            else {
-                continue;
-            };
-            self.edit(|draft| draft.skip(id, &end));
-            self.uploads.borrow_mut().remove(&id);
-        }
-        Ok(())
-    }
-
-    /// Deletes the objects before the stored oldest cut, unless that cut is `cleaned`, and proposes
+    /// Deletes the objects before the draft's oldest cut, unless that cut is `cleaned`, and chooses
     /// a later one.
     async fn expire(&self, cleaned: &mut Option<u64>) -> Result<()> {
-        let (Some((sequence, last)), now) = (self.stored.get(), self.draft.borrow().mark) else {
-            return Ok(());
-        };
-        let Some(uptime) = now.uptime.checked_sub(self.setup.retention.as_millis() as u64) else {
-            return Ok(());
-        };
+        let (sequence, last) = (self.draft.borrow().oldest, self.stored.get());
+        let uptime = self.uptime().checked_sub(self.setup.retention.as_millis() as u64);
+        let has_cut = self.draft.borrow().newest.is_some() && sequence <= last;
+        let Some(uptime) = uptime.filter(|_| has_cut) else { return Ok(()) };
+        self.archive.check_location().await?;
         let oldest = self.archive.oldest_manifest(sequence, last).await?;
         if *cleaned != Some(sequence) && oldest.mark.sequence == sequence {
             retention::delete_before(self.archive, &oldest).await?;
@@ -369,11 +348,11 @@ struct LogWriter<'a> {
 impl LogWriter<'_> {
     /// Returns after the final cut.
     async fn run(mut self) -> Result<()> {
-        let Archiver { draft, started: (started, uptime), setup, .. } = self.archiver;
+        let Archiver { archive, draft, setup, .. } = self.archiver;
+        archive.check_conditional_writes().await?;
         loop {
             let (begun, volume) = (Instant::now(), draft.borrow().mark.volume);
-            draft.borrow_mut().mark.uptime =
-                uptime.saturating_add(started.elapsed().as_millis() as u64);
+            draft.borrow_mut().mark.uptime = self.archiver.uptime();
             self.round(begun).await?;
             if draft.borrow().writer.is_final {
                 return Ok(());
@@ -425,6 +404,13 @@ impl LogWriter<'_> {
             self.scope.clear();
             self.copy_logs(&scope, &mut ends).await?;
         }
+        // A sealed partition is deleted once it has freed its entries. It may have missed that
+        // request, or have refilled them at a restart.
+        for (id, end) in
+            ends.iter().filter(|(id, end)| end.is_sealed && !self.runs.partitions.contains(id))
+        {
+            self.release(*id, end.position.index);
+        }
         let absent = strong.iter().find(|id| ends.get(id).is_none_or(|end| end.is_sealed));
         if let Some(id) = absent {
             self.archiver.report(format!("partition {id} is unavailable"));
@@ -456,21 +442,22 @@ impl LogWriter<'_> {
                 &reached,
                 &mut uploads.borrow_mut(),
             );
-            if is_demoting && !draft.borrow().is_self_contained(&scope) {
+            let is_listed = self.archiver.is_listed.get();
+            if is_demoting && !(is_listed && draft.borrow().is_self_contained(&scope)) {
                 awaited.get_or_insert(UPLOADING.into());
             }
             draft.borrow_mut().writer.is_final = is_demoting && awaited.is_none();
             self.store_segment().await?;
             (self.scope, self.reached) = (scope, reached);
         }
-        let mut draft = draft.borrow_mut();
-        if draft.newest.is_some_and(|(sequence, _)| sequence + 1 == draft.mark.sequence) {
+        let (archiver, mut draft) = (self.archiver, draft.borrow_mut());
+        if draft.newest.is_none_or(|(sequence, _)| sequence + 1 != draft.mark.sequence) {
+            archiver.report(UPLOADING.into());
+            archiver.publish(&draft, None);
+        } else if archiver.is_listed.get() && (has_work || !archiver.is_watching.get()) {
             draft.backlog.confirmed = time;
-            self.archiver.status.send_modify(|status| {
-                (status.newest, status.gaps, status.problem) = (Some(time), draft.gaps, awaited)
-            });
-        } else {
-            self.archiver.report(UPLOADING.into());
+            archiver.status.send_modify(|status| status.problem = awaited);
+            archiver.publish(&draft, Some(time));
         }
         Ok(())
     }
@@ -608,16 +595,16 @@ impl LogWriter<'_> {
 
     /// Stores the open segment, and lets the replicas free its entries.
     async fn store_segment(&mut self) -> Result<()> {
-        let Archiver { archive, source, draft, uploads, .. } = self.archiver;
+        let Archiver { archive, draft, uploads, .. } = self.archiver;
         let uploading_since = uploads.borrow().values().map(|upload| upload.since.sequence).min();
         let manifest = Manifest { uploading_since, ..draft.borrow().clone() };
         let end_of = |id: &PartitionId| Some((*id, manifest.chains.0.get(id)?.end.position.index));
         let stored: BTreeMap<_, _> =
             self.runs.partitions.iter().chain(self.skipped.keys()).filter_map(end_of).collect();
-        let range = manifest.newest.map(|_| (manifest.oldest, manifest.mark.sequence));
         draft.borrow_mut().advance();
-        archive.create(&archive.seal_segment(&manifest, std::mem::take(&mut self.runs))?).await?;
-        self.archiver.stored.set(range);
+        let segment = archive.seal_segment(&manifest, std::mem::take(&mut self.runs))?;
+        archive.create_checked(&segment).await?;
+        self.archiver.stored.set(manifest.mark.sequence);
         for (id, index) in std::mem::take(&mut self.skipped) {
             if let Some(index) = index {
                 log::warn!(target: "archive", "partition {id}: no replica has the entries after {index}; starting again from a snapshot");
@@ -625,12 +612,15 @@ impl LogWriter<'_> {
                 log::warn!(target: "archive", "partition {id}: the archive will begin with a snapshot; earlier states and landmarks cannot be restored");
             }
         }
-        for (id, index) in stored {
-            source
-                .replicas(id)
-                .into_iter()
-                .for_each(|node| drop(source.send(node, id, Request::Release(index))));
-        }
+        stored.into_iter().for_each(|(id, index)| self.release(id, index));
         Ok(())
+    }
+
+    /// Lets the replicas of a partition free the entries up to an index.
+    fn release(&self, id: PartitionId, index: u64) {
+        let source = self.archiver.source;
+        for node in source.replicas(id) {
+            drop(source.send(node, id, Request::Release(index)));
+        }
     }
 }

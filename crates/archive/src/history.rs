@@ -3,7 +3,8 @@
 use crate::archive::{Archive, no_backup};
 use crate::error::{ArchiveError, Result};
 use crate::landmarks::{EntryPrefix, Landmark};
-use crate::manifest::{Catalog, Chains, Manifest};
+use crate::manifest::{Catalog, Chain, Chains, Manifest};
+use crate::store::SNAPSHOTS;
 use quorate_base::ids::{Millis, PartitionId, TableSet};
 use quorate_logging::time;
 use quorate_partition::tail::LogEnd;
@@ -109,6 +110,30 @@ impl<'a> History<'a> {
     /// Returns the oldest cut that is retained and readable.
     pub async fn oldest(&self) -> Result<Manifest> {
         self.archive.oldest_manifest(self.head.oldest, self.head.mark.sequence).await
+    }
+
+    /// Returns the time of the oldest cut whose objects exist. Retention may have deleted more than
+    /// the newest manifest says.
+    pub async fn oldest_time(&self) -> Result<Millis> {
+        let (archive, last) = (self.archive, self.head.mark.sequence);
+        let first = archive.oldest_manifest(0, last).await?.mark.sequence;
+        let snapshots = archive.store.list(SNAPSHOTS).await?;
+        let is_deleted = |manifest: &Manifest| {
+            let mut blobs = manifest.chains.0.values().filter_map(Chain::blob);
+            manifest.chains.first_segment().is_some_and(|needed| needed < first)
+                || blobs.any(|blob| !snapshots.contains(&blob.directory))
+        };
+        let mut oldest = self.oldest().await?;
+        if is_deleted(&oldest) && !is_deleted(&self.head) {
+            let deleted = archive.search(oldest, last, is_deleted).await?;
+            oldest = archive.oldest_manifest(deleted.mark.sequence + 1, last).await?;
+        }
+        Ok(time_of(&oldest))
+    }
+
+    /// Returns the newest readable manifest.
+    pub fn head(&self) -> &Manifest {
+        &self.head
     }
 
     /// Returns the last cut at or before a time. If the clock has gone back, each era may have one,

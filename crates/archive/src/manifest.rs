@@ -10,6 +10,7 @@
 //!                                                                  └─▶ partition 2    entries 1..4
 //! ```
 
+use crate::damage::Damage;
 use crate::landmarks::{Landmark, LandmarkFinder};
 use crate::source::Scope;
 use quorate_base::ids::{Millis, PartitionId, TableIndex, TableSet};
@@ -21,7 +22,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The time in ms between a write and the next cut from which that period counts as a gap.
-const GAP_MS: u64 = 10_000;
+pub const GAP_MS: u64 = 10_000;
 
 /// A restore replays at most about this many bytes of log, or twice the size of the snapshots if
 /// that is more.
@@ -88,8 +89,10 @@ pub struct Manifest {
     pub earlier_events: Option<u64>,
     /// The number of landmarks so far.
     pub landmarks: u64,
-    /// The number of gaps so far.
+    /// The number of gaps and of damaged periods so far, without planned switchovers.
     pub gaps: u64,
+    /// The retained periods that cannot be restored because objects are lost, oldest first.
+    pub damage: Vec<Damage>,
     /// The landmarks that await their cut.
     pub finder: LandmarkFinder,
     /// The writes that no restorable cut includes yet.
@@ -152,11 +155,13 @@ pub struct Gap {
     pub to: Millis,
     /// Whether part of the log is missing, and with it any landmarks.
     pub has_lost_entries: bool,
+    /// Whether a planned switchover has caused it. The new primary was uploading its snapshots.
+    pub is_switchover: bool,
 }
 
 impl Backlog {
     /// Returns the gap that a cut at the time `to` ends, if there is one.
-    fn gap(self, to: Millis) -> Option<Gap> {
+    fn gap(self, to: Millis, is_switchover: bool) -> Option<Gap> {
         let Backlog { confirmed, first_write, has_lost_entries } = self;
         // An archiver that has just taken over does not know that the cluster was idle. The first
         // write shows that.
@@ -169,6 +174,7 @@ impl Backlog {
             from,
             to,
             has_lost_entries,
+            is_switchover,
         })
     }
 }
@@ -356,6 +362,17 @@ pub(crate) struct Upload {
 }
 
 impl Manifest {
+    /// Returns the first manifest of an archive that the cluster `id` writes.
+    pub fn first(cluster: &str, hash_seed: u64, id: u64) -> Manifest {
+        let writer = ArchiveWriter { id, ..ArchiveWriter::default() };
+        Manifest { cluster: cluster.into(), hash_seed, writer, ..Manifest::default() }
+    }
+
+    /// Returns whether the archive has eventual tables.
+    pub fn has_eventual_tables(&self) -> bool {
+        self.chains.0.values().any(|chain| chain.end.eventual.is_some())
+    }
+
     /// Returns the time of this segment's cut, if it has a restorable one.
     pub fn time(&self) -> Option<Millis> {
         self.newest.filter(|(sequence, _)| *sequence == self.mark.sequence).map(|(_, time)| time)
@@ -486,14 +503,17 @@ impl Manifest {
         match self.newest {
             None => self.oldest = self.mark.sequence,
             Some((_, previous)) => {
-                self.events.gap = backlog.gap(time);
+                let is_switchover = self.writer.is_lossless && !self.has_cut_of_writer();
+                self.events.gap = backlog.gap(time, is_switchover);
                 if time <= previous {
                     self.era = self.mark.sequence;
                 }
             }
         }
-        self.gaps = self.gaps.saturating_add(self.events.gap.is_some().into());
+        let is_gap = self.events.gap.is_some_and(|gap| !gap.is_switchover);
+        self.gaps = self.gaps.saturating_add(is_gap.into());
         self.newest = Some((self.mark.sequence, time));
+        self.end_damage();
     }
 
     fn note_classes(&mut self, scope: &Scope, table_moves: u64) {

@@ -292,12 +292,9 @@ fn read_catalog(replica: &mut Replica<Redis>) -> Metadata {
     let users = query(replica, CatalogQuery::Get(CatalogRecord::Users, 0))
         .and_then(|text| Users::parse(&text))
         .unwrap_or_default();
-    let mut settings = users.overrides().clone();
-    // This setting belongs to a migration, and would reject the writes of a restore.
-    settings.remove(quorate_commands::settings::READ_ONLY);
     Metadata {
         functions: query(replica, CatalogQuery::Get(CatalogRecord::Libraries, 0)),
-        settings,
+        settings: users.overrides().clone(),
         users: Some(users.acl_file()),
     }
 }

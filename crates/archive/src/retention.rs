@@ -1,16 +1,18 @@
-//! The deletion of an archive's expired objects, and the check that its newest state lacks none.
+//! The deletion of an archive's expired objects.
 //!
-//! Each segment of the archived log has a *manifest*, which says what can be restored. Deletion
-//! takes two steps, so that a crash never leaves a manifest that promises deleted data. To expire
-//! everything before segment 500, the archiver first stores a manifest whose
-//! [`oldest`](Manifest::oldest) is 500. Only then does it delete the objects that no restore to
-//! segment 500 or later needs.
+//! Each segment of the archived log has a *manifest*, which says what can be restored. To expire
+//! everything before segment 500, the archiver first sets [`oldest`](Manifest::oldest) to 500 in
+//! its next manifest. At its next cleanup, it deletes the objects that no restore to segment 500 or
+//! later needs.
+//!
+//! The deletion does not wait until that manifest is stored, because a full disk accepts no
+//! manifest until something is deleted. A reader therefore
+//! [checks](crate::history::History::oldest_time) which of the oldest objects still exist.
 
-use crate::archive::{Archive, DIRECTORY_SEGMENTS, number_of, segment_name};
+use crate::archive::{Archive, DIRECTORY_SEGMENTS, number_of};
 use crate::error::Result;
-use crate::manifest::{Chain, Chains, Manifest};
+use crate::manifest::{Chain, Manifest};
 use crate::store::LOG;
-use quorate_base::ids::PartitionId;
 
 /// Returns the segment of the cut that was the newest at the given uptime.
 pub(crate) async fn oldest_needed(
@@ -45,37 +47,4 @@ pub(crate) async fn delete_before(archive: &Archive, oldest: &Manifest) -> Resul
         archive.store.delete(&names).await?;
     }
     Ok(())
-}
-
-/// Returns the chains that need a missing object, each with that object. `last` is the newest
-/// stored segment.
-pub(crate) async fn broken_chains(
-    archive: &Archive,
-    chains: &Chains,
-    last: u64,
-) -> Result<Vec<(PartitionId, String)>> {
-    let (mut listed, mut lost) = (Vec::new(), None);
-    for sequence in (chains.first_segment().unwrap_or(u64::MAX)..=last).rev() {
-        let name = segment_name(sequence);
-        if listed.binary_search(&name).is_err() {
-            listed = archive.store.list(name.rsplit_once('/').unwrap_or_default().0).await?;
-        }
-        if listed.binary_search(&name).is_err() {
-            lost = Some(sequence);
-            break;
-        }
-    }
-    let mut broken = Vec::new();
-    for (id, chain) in &chains.0 {
-        let mut missing = lost
-            .filter(|lost| chain.since.is_some_and(|since| since.sequence <= *lost))
-            .map(segment_name);
-        if let Some(blob) = chain.blob()
-            && archive.store.list(&blob.directory).await?.len() < blob.parts as usize
-        {
-            missing = Some(blob.directory.clone());
-        }
-        broken.extend(missing.map(|name| (*id, name)));
-    }
-    Ok(broken)
 }

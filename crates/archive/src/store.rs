@@ -80,7 +80,10 @@ pub fn open(url: &str) -> Result<Box<dyn Store>> {
     reject_credentials(url)?;
     let invalid = |problem: String| ArchiveError::Usage(format!("{url}: {problem}"));
     if let Some(directory) = directory(url) {
-        std::fs::metadata(directory).map_err(|error| invalid(error.to_string()))?;
+        std::fs::metadata(directory).map_err(|error| match error.kind() {
+            std::io::ErrorKind::NotFound => ArchiveError::Missing(directory.into()),
+            _ => invalid(error.to_string()),
+        })?;
         let files = LocalFileSystem::new_with_prefix(directory)?
             .with_fsync(true)
             .with_automatic_cleanup(true);

@@ -7,23 +7,31 @@ use serde::{Deserialize, Serialize};
 /// One node's report on the archive.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ArchiveStatus {
-    /// Whether this node writes or follows the archive. The other fields are empty otherwise.
+    /// The cluster's role.
+    pub role: ClusterRole,
+    /// Whether the cluster is a standby without a consistent state, and so rejects reads.
+    pub is_loading: bool,
+    /// Whether this node writes or follows the archive. The following fields are empty otherwise.
     pub is_active: bool,
+    /// The [epoch](RoleState::epoch) of the role in which the node has made this report.
+    pub epoch: u32,
     /// The latest time whose state can be restored. It advances on an idle cluster too. A standby
     /// gives the last time at which it had applied every cut that was due.
     pub newest: Option<Millis>,
-    /// The number of gaps since the archive began.
+    /// Whether `newest` is more than 10 s old, or the operator must act before it can advance.
+    pub is_behind: bool,
+    /// The number of gaps and of damaged periods since the archive began. A standby reports 0.
     pub gaps: u64,
     /// The reason why the newest state is not restorable, if it is not.
     pub problem: Option<String>,
-    /// The cluster's role.
-    pub role: ClusterRole,
     /// The time of the primary's state that a standby serves, or `None` while it loads.
     pub applied: Option<Millis>,
+    /// Whether a standby has found eventual tables in the archive, which a promotion must restore.
+    pub has_eventual_tables: bool,
 }
 
-/// Whether a cluster writes its archive or follows it. Only a primary accepts clients' writes. The
-/// usual transitions are:
+/// Whether a cluster writes its archive or follows it. The role is the only switch that makes a
+/// cluster read-only: every role but `Primary` rejects clients' writes. The usual transitions are:
 ///
 /// ```text
 ///            admin demote              last cut is stored             admin promote
@@ -37,6 +45,9 @@ pub enum ClusterRole {
     /// It writes the archive.
     #[default]
     Primary,
+    /// It writes the archive, but accepts only the writes of `admin follow`, which copies a Redis
+    /// server into it.
+    Migrating,
     /// It archives its last writes.
     Demoting,
     /// It cancels a demotion that had not finished, and keeps its data in any case.
@@ -52,6 +63,19 @@ pub enum ClusterRole {
     Restoring,
 }
 
+impl ClusterRole {
+    /// Returns whether clients see the cluster as a Redis master.
+    pub fn is_primary(self) -> bool {
+        matches!(self, ClusterRole::Primary | ClusterRole::Migrating)
+    }
+}
+
+impl std::fmt::Display for ClusterRole {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.serialize(f)
+    }
+}
+
 /// A cluster's role, as its map stores it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RoleState {
@@ -65,6 +89,9 @@ pub struct RoleState {
     pub is_forced: bool,
     /// The result of the promotion that has led to this role.
     pub promotion: Option<Promotion>,
+    /// The id of the archive that the cluster has written or loaded. The cluster refuses a location
+    /// without that archive, because an unmounted directory looks just like a new one.
+    pub archive: Option<u64>,
 }
 
 /// The state with which a promoted cluster has begun.
@@ -72,8 +99,6 @@ pub struct RoleState {
 pub struct Promotion {
     /// The time of the last cut that it has applied, or `None` if its data is its own.
     pub time: Option<Millis>,
-    /// The id of that cut's archive, and a checksum of its URL.
-    pub source: Option<(u64, u32)>,
     /// The time of the promotion. It decides which of two promoted clusters is fenced, and neither
     /// loses its data.
     pub promoted_at: Millis,
@@ -85,6 +110,17 @@ impl RoleState {
     /// Returns the state that follows this one.
     #[must_use]
     pub fn then(self, role: ClusterRole) -> RoleState {
-        RoleState { role, epoch: self.epoch.saturating_add(1), ..RoleState::default() }
+        let epoch = self.epoch.saturating_add(1);
+        RoleState { role, epoch, archive: self.archive, ..RoleState::default() }
+    }
+
+    /// Returns whether the cluster is a standby that has yet to finish its first load.
+    pub fn is_empty_standby(self) -> bool {
+        self.role == ClusterRole::Standby && self.archive.is_none()
+    }
+
+    /// Returns whether clients may be sent to the cluster to read.
+    pub fn serves_reads(self) -> bool {
+        self.role != ClusterRole::Fenced && !self.is_empty_standby()
     }
 }

@@ -204,6 +204,12 @@ SealedPartitionsKeepOutcomes,
     /// A cut is not restorable while it needs a split or merged partition whose last entries are
     /// missing.
     CutsExcludeFormerPartitions,
+    /// A split or merged partition is not deleted while it has entries that wait for the archive.
+    ParentsAwaitTheArchive,
+    /// A cluster accepts only a location that has the archive which it remembers.
+    ArchivesAreRemembered,
+    /// An object counts as stored only once it has been read back from the archive's location.
+    WritesAreReadBack,
     /// A demoted cluster's partitions reject writes, even from a node that does not know of the
     /// demotion yet.
     ClosedPartitionsReject,

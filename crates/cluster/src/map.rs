@@ -41,6 +41,7 @@ use self::reports::PollReport;
 use self::tables::TableChange;
 use crate::placement::{Assignment, Placement};
 use crate::version;
+use quorate_base::archive::RoleState;
 use quorate_base::class::Class;
 use quorate_base::ids::{NodeId, PartitionId, TableIndex, TableSet};
 use quorate_base::node::{NODES_MAX, Node};
@@ -105,9 +106,8 @@ pub struct ClusterMap {
     /// that has moved and returned.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub table_moves: Option<u64>,
-    /// The cluster's role, once it has changed. Until then the configuration decides.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub role: Option<quorate_base::archive::RoleState>,
+    /// The cluster's role. `archive.standby` chooses that of the first map, and has no later effect.
+    pub role: RoleState,
 }
 
 /// One node of the cluster.
@@ -265,7 +265,7 @@ impl ClusterMap {
             table_failure: None,
             claim: None,
             table_moves: None,
-            role: None,
+            role: RoleState::default(),
         }
     }
 

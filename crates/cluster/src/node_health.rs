@@ -26,6 +26,8 @@ pub struct NodeHealth {
     pub is_disk_stalled: bool,
     /// Whether the node's certificate has expired, so that new TLS connections fail on every port.
     pub has_expired_certificate: bool,
+    /// Whether the cluster is a standby before the end of its first load, or is fenced.
+    pub lacks_data: bool,
     /// The partitions that the node cannot serve now.
     pub unavailable: Vec<UnavailablePartition>,
 }
@@ -56,6 +58,8 @@ pub enum HealthSummary {
     DiskStalled,
     /// The node is cut off from a majority.
     NoQuorum,
+    /// The cluster is a standby that has not loaded yet, or a primary that has been replaced.
+    NoData,
     /// The node is drained, or being decommissioned.
     Drained,
     /// The node is still copying its data.
@@ -117,6 +121,12 @@ pub const CHECKS: &[HealthCheck] = &[
         fails: |health| health.is_catching_up,
         reason: "the node is still copying its data",
         effect: (HealthSummary::CatchingUp, Fitness::Available),
+    },
+    HealthCheck {
+        name: "role",
+        fails: |health| health.lacks_data,
+        reason: "the cluster is fenced, or is a standby without data: see `admin status`",
+        effect: (HealthSummary::NoData, Fitness::Serving),
     },
     HealthCheck {
         name: "disk",

@@ -144,7 +144,7 @@ fn shutdown(call: NodeCall<'_>, _: &mut Reply<'_>) -> NodeResult {
 }
 
 fn role(call: SessionCall<'_>, reply: &mut Reply<'_>) -> CommandResult {
-    if call.stats.role.role != quorate_base::archive::ClusterRole::Primary {
+    if !call.stats.role.role.is_primary() {
         // A standby knows no address of its primary.
         reply.array(5);
         reply.bulk(b"slave");

@@ -125,7 +125,7 @@ const CLUSTER: &[Spec] = &[
         unnamed_keys: Some(|_| Some("A saved replica")),
         audit: Some(|argv, _| if parse_int(argv.get(4)) == Some(0) { audit::join([b"partition", argv.get(2)]) } else { Vec::new() }), ..PLAIN },
     Spec { name: "writable", arity: 2, flags: MIGRATION | LOADING, keys: NO_KEYS, run: Run::Session(writable),
-        doc: Doc { complexity: "O(1)", ..doc("7.0.0", "Lets this connection write although quorate-read-only is on.", "") }, ..PLAIN },
+        doc: Doc { complexity: "O(1)", ..doc("7.0.0", "Lets this connection write during a migration or a promotion.", "") }, ..PLAIN },
     Spec { name: "slots", arity: 2, flags: STALE | LOADING | CLUSTER_MODE | SHOWS_SLOTS, keys: NO_KEYS, run: Run::Node(|_, _| collect(slots)),
         doc: doc("3.0.0", "Returns the leader of each slot range.", ""),
         tips: VARYING, ..PLAIN },

@@ -5,11 +5,12 @@
 //! | State | Commands | Result |
 //! | --- | --- | --- |
 //! | The cluster is not the primary of a primary/standby pair | Writes, and on a standby also changes of users and reads of eventually consistent tables | [`Rejection::Standby`], [`Rejection::NotFollowed`] |
+//! | `admin follow` is copying a server into the cluster | Writes, except from a client that has sent `CLUSTER WRITABLE` | [`Rejection::Migrating`] |
+//! | Another cluster has been promoted | Reads, except those of a backup | [`Rejection::Fenced`] |
 //! | The client is a monitor | Commands that access keys | [`Rejection::Monitoring`] |
 //! | The client has subscriptions and uses RESP2 | All but `PING`, `QUIT`, `RESET` and commands that change subscriptions | [`Rejection::Subscribed`] |
 //! | The client is not on the port for Redis Cluster clients | Commands of Redis Cluster, such as `CLUSTER INFO` | [`Rejection::NoClusterMode`] |
 //! | The node is still starting | Commands that access keys, need the subscribers of other nodes, or lack the `LOADING` flag | [`Rejection::Loading`] |
-//! | The setting `quorate-read-only` is on | Writes, except from a client that has sent `CLUSTER WRITABLE` | [`Rejection::ReadOnly`] |
 
 use super::argv::{Argv, table_index};
 use super::command::client::Client;
@@ -37,7 +38,9 @@ pub enum Rejection {
     /// The node is starting, and waits for these nodes.
     Loading(Vec<NodeId>),
     /// The cluster is a copy of another server, from which a write would make it diverge.
-    ReadOnly,
+    Migrating,
+    /// The cluster's keys are outdated, and it will receive no further writes.
+    Fenced,
     /// Only the primary accepts writes.
     Standby,
     /// A standby has no current copy of an eventual table.
@@ -59,8 +62,11 @@ impl Rejection {
                 format!("ERR a standby gets the eventual table {table} only when it is promoted")
             }
             Rejection::NoClusterMode => NO_CLUSTER_MODE.into(),
-            Rejection::ReadOnly => "READONLY You can't write against a cluster that follows \
-                 another server: run `admin cutover`, or CONFIG RESET quorate-read-only"
+            Rejection::Migrating => "READONLY You can't write against a cluster that follows \
+                 another server: run `admin cutover`, or abandon the migration with `admin promote`"
+                .into(),
+            Rejection::Fenced => "MASTERDOWN another cluster has been promoted, so this one is \
+                 outdated: connect to the new primary"
                 .into(),
             Rejection::Loading(missing) => {
                 let missing: Vec<String> = missing.iter().map(NodeId::to_string).collect();
@@ -80,15 +86,23 @@ pub fn check_role(
     role: ClusterRole,
     is_eventual: impl Fn(TableIndex) -> bool,
 ) -> Result<(), Rejection> {
+    let reads_keys = spec.data().is_some() && spec.flags & ADMIN == 0;
     let is_read = |table: &TableIndex| match spec.has(EXPORTS) {
         true => !argv.from(0).skip(4).any(|skipped| table_index(skipped) == Ok(*table)),
-        false => *table == client.table && spec.data().is_some() && spec.flags & ADMIN == 0,
+        false => *table == client.table && reads_keys,
     };
     match role {
         ClusterRole::Primary => Ok(()),
-        ClusterRole::Restoring if client.is_writable => Ok(()),
+        ClusterRole::Migrating | ClusterRole::Restoring if client.is_writable => Ok(()),
+        ClusterRole::Migrating if changes_data(spec) => Err(Rejection::Migrating),
         _ if changes_data(spec) => Err(Rejection::Standby),
-        ClusterRole::Demoting | ClusterRole::Resuming | ClusterRole::Fenced => Ok(()),
+        ClusterRole::Fenced if reads_keys && !spec.has(EXPORTS) || spec.callee().is_some() => {
+            Err(Rejection::Fenced)
+        }
+        ClusterRole::Migrating
+        | ClusterRole::Demoting
+        | ClusterRole::Resuming
+        | ClusterRole::Fenced => Ok(()),
         _ if matches!(
             spec.run,
             Run::Acl(AclCommand::SetUser | AclCommand::DeleteUsers | AclCommand::Load)
@@ -103,16 +117,11 @@ pub fn check_role(
     }
 }
 
-/// Checks that a client may run a command now. `is_read_only` is the setting `quorate-read-only`.
+/// Checks that a client may run a command now.
 ///
 /// # Errors
 /// The first matching row of the module's table.
-pub fn check(
-    spec: &Spec,
-    client: &Client,
-    readiness: Readiness,
-    is_read_only: bool,
-) -> Result<(), Rejection> {
+pub fn check(spec: &Spec, client: &Client, readiness: Readiness) -> Result<(), Rejection> {
     let has_keys = spec.data().is_some();
     if client.monitor && has_keys {
         return Err(Rejection::Monitoring);
@@ -131,7 +140,6 @@ pub fn check(
         Readiness::Waiting(missing) if needs_peers || spec.flags & LOADING == 0 => {
             Err(Rejection::Loading(missing))
         }
-        _ if is_read_only && !client.is_writable && changes_data(spec) => Err(Rejection::ReadOnly),
         _ => Ok(()),
     }
 }
@@ -164,10 +172,6 @@ mod tests {
         Client::new(1, String::new(), String::new(), Millis(0))
     }
 
-    fn check(spec: &Spec, client: &Client, readiness: Readiness) -> Result<(), Rejection> {
-        super::check(spec, client, readiness, false)
-    }
-
     fn named(name: &str) -> &'static Spec {
         spec::lookup(name.as_bytes()).unwrap()
     }
@@ -192,12 +196,15 @@ mod tests {
     }
 
     #[test]
-    fn read_only_cluster_rejects_writes_and_scripts_that_may_write() {
-        let check = |name, client| super::check(named(name), client, Readiness::Formed, true);
+    fn migrating_cluster_rejects_writes_and_scripts_that_may_write() {
+        let argv = crate::argv::ArgvBuf::from_iter([&b"name"[..]]);
+        let check = |name, client| {
+            check_role((named(name), argv.argv()), client, ClusterRole::Migrating, |_| false)
+        };
         let (ordinary, follower) = (client(), Client { is_writable: true, ..client() });
         for name in ["set", "blpop", "xreadgroup", "flushall", "swapdb", "eval", "fcall", "fenced"]
         {
-            assert_eq!(check(name, &ordinary), Err(Rejection::ReadOnly), "{name}");
+            assert_eq!(check(name, &ordinary), Err(Rejection::Migrating), "{name}");
             assert_eq!(check(name, &follower), Ok(()), "{name}");
         }
         for name in ["get", "eval_ro", "publish", "pfcount", "multi", "watch"] {

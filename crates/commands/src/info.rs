@@ -2,7 +2,6 @@
 
 use super::argv::Argv;
 use super::stats::{CommandStats, NodeStats, REDIS_VERSION, TableStats, runs};
-use quorate_base::archive::ClusterRole;
 use std::fmt::{Display, Write as _};
 
 /// Formats the requested sections. If none is named, formats all sections except the two that have
@@ -193,7 +192,7 @@ fn persistence(stats: &NodeStats, section: &mut InfoSection) {
 fn replication(stats: &NodeStats, section: &mut InfoSection) {
     // To clients, the cluster appears as a single server. Load balancers find the primary by this
     // field.
-    section.field("role", if stats.role.role == ClusterRole::Primary { "master" } else { "slave" });
+    section.field("role", if stats.role.role.is_primary() { "master" } else { "slave" });
     section.field("quorate_role_epoch", stats.role.epoch);
     section.field("quorate_archives_caches", u8::from(stats.archives_caches));
     // There are no `slaveN` fields, because clients such as Predis would send reads to their

@@ -30,6 +30,13 @@
 //! counted, but `SENTINEL REPLICAS` lists none. Listing the other nodes would fail clients such as
 //! Predis, which check that a replica's `ROLE` is not `master`.
 //!
+//! # Two sites
+//!
+//! An application may list the Sentinels of a primary cluster and of its standby. Only the primary
+//! offers a master. The standby lists its available nodes as replicas, so that readers can choose
+//! it, and a fenced cluster offers nothing. A promoted cluster publishes `+switch-master`, because
+//! its subscribers may still be waiting for a lost site.
+//!
 //! # When no node is available
 //!
 //! A Sentinel that knows no available node closes the connection when it is asked for an address.
@@ -59,6 +66,7 @@ use super::resolve::{resolve, unknown_command};
 use super::spec::lookup;
 use super::stats::{NodeStats, REDIS_VERSION};
 use super::{pubsub, session};
+use quorate_base::archive::RoleState;
 use quorate_base::ids::NodeId;
 use quorate_base::random::Random;
 use quorate_cluster::availability::HostSet;
@@ -74,6 +82,8 @@ const NO_QUORUM: &str = "NOQUORUM this node knows no node that can serve: ask an
 pub struct SentinelView {
     /// The master name that clients ask for.
     pub name: String,
+    /// The use that clients can make of the cluster.
+    pub offer: Offer,
     /// The node that runs this Sentinel.
     pub own: NodeId,
     /// The number of nodes that an available node reaches, including itself.
@@ -83,6 +93,28 @@ pub struct SentinelView {
     /// The replicas of the partition that receives most requests, with the preferred leader first.
     /// The list is empty if no partition does.
     pub leaders: Vec<NodeId>,
+}
+
+/// The role in which a Sentinel offers the nodes of its cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Offer {
+    /// The cluster is the primary.
+    Master,
+    /// The cluster serves only reads.
+    Replicas,
+    /// The cluster has no current data.
+    Nothing,
+}
+
+impl Offer {
+    /// Returns the offer of a cluster with this role.
+    pub fn of(state: RoleState) -> Offer {
+        match (state.role.is_primary(), state.serves_reads()) {
+            (true, _) => Offer::Master,
+            (_, true) => Offer::Replicas,
+            _ => Offer::Nothing,
+        }
+    }
 }
 
 /// A node's advertised addresses and its availability.
@@ -118,6 +150,8 @@ pub struct SentinelConnection {
     /// The failed masters for which no `+switch-master` has been published, because no node was
     /// available.
     unswitched: BTreeSet<NodeId>,
+    /// Whether the cluster has not been the primary, so that the client may be using another site.
+    is_elsewhere: bool,
 }
 
 /// The action that a session takes after a request to the Sentinel port.
@@ -201,6 +235,18 @@ impl SentinelConnection {
     pub fn publish_changes(&mut self, view: &SentinelView, client: &Client, reply: &mut Reply<'_>) {
         let (name, master) = (&view.name, view.master(client));
         let args = |node: &SentinelNode| format!("{} {}", node.host, node.port_for(client));
+        if view.offer != Offer::Master {
+            self.is_elsewhere |= view.offer == Offer::Replicas;
+            self.available.clear();
+            self.masters.clear();
+            return self.unswitched.clear();
+        }
+        if let Some(new) = master.filter(|master| master.is_available)
+            && std::mem::take(&mut self.is_elsewhere)
+        {
+            // The old master's address is unknown here. Clients use only the new one.
+            self.publish("+switch-master", &format!("{name} {0} {0}", args(new)), reply);
+        }
         for node in &view.nodes {
             if node.is_available {
                 self.available.insert(node.id);
@@ -325,21 +371,26 @@ impl SentinelView {
             "masters" => write_instances(&[self.describe_master(master, client, replicas)], reply),
             "get-master-addr-by-name" if !is_known => reply.nil_array(),
             _ if !is_known => reply.error("ERR No such master with that name"),
-            "master" => write_instance(&self.describe_master(master, client, replicas), reply),
+            "master" if self.offer == Offer::Master => {
+                write_instance(&self.describe_master(master, client, replicas), reply)
+            }
             "ckquorum" if !master.is_available => reply.error(NO_QUORUM),
             // This includes `SENTINELS`: node-redis ignores the other Sentinels for as long as the
             // first one answers all of its questions, even if the master is flagged as down.
             _ if !master.is_available => return SentinelAction::Close,
+            "master" | "get-master-addr-by-name" if self.offer != Offer::Master => {
+                return SentinelAction::Close;
+            }
             "get-master-addr-by-name" => {
                 reply.array(2);
                 reply.bulk(master.host.as_bytes());
                 reply.bulk(master.port_for(client).to_string().as_bytes());
             }
-            "replicas" | "slaves" => reply.array(0),
+            "replicas" | "slaves" => write_instances(&self.describe_replicas(client), reply),
             "sentinels" => {
-                let sentinels = self
-                    .sentinels()
-                    .map(|(node, port)| node.describe(address(&node.host, port), port, "sentinel"));
+                let sentinels = self.sentinels().map(|(node, port)| {
+                    node.describe(address(&node.host, port), port, "sentinel", true)
+                });
                 write_instances(&sentinels.collect::<Vec<_>>(), reply);
             }
             _ => {
@@ -356,7 +407,8 @@ impl SentinelView {
         client: &Client,
         replicas: usize,
     ) -> InstanceFields {
-        let mut fields = master.describe(self.name.clone(), master.port_for(client), "master");
+        let (port, is_offered) = (master.port_for(client), self.offer == Offer::Master);
+        let mut fields = master.describe(self.name.clone(), port, "master", is_offered);
         fields.extend([
             ("role-reported", "master".to_owned()),
             ("config-epoch", "0".to_owned()),
@@ -367,6 +419,17 @@ impl SentinelView {
         fields
     }
 
+    fn describe_replicas(&self, client: &Client) -> Vec<InstanceFields> {
+        let describe = |node: &SentinelNode| {
+            let port = node.port_for(client);
+            let mut fields = node.describe(address(&node.host, port), port, "slave", true);
+            fields.extend([("role-reported", "slave".into()), ("master-link-status", "ok".into())]);
+            fields
+        };
+        let is_listed = |node: &&SentinelNode| node.is_available && self.offer == Offer::Replicas;
+        self.nodes.iter().filter(is_listed).map(describe).collect()
+    }
+
     /// Returns the text of `INFO`, which clients use to recognise a Sentinel.
     fn info(&self, client: &Client, replicas: usize) -> String {
         let Some(master) = self.master(client) else { return String::new() };
@@ -375,7 +438,7 @@ impl SentinelView {
              # Sentinel\r\nsentinel_masters:1\r\n\
              master0:name={},status={},address={},slaves={replicas},sentinels={}\r\n",
             self.name,
-            if master.is_available { "ok" } else { "sdown" },
+            if master.is_available && self.offer == Offer::Master { "ok" } else { "sdown" },
             address(&master.host, master.port_for(client)),
             self.sentinels().count() + 1,
         )
@@ -387,9 +450,9 @@ impl SentinelNode {
         if client.is_encrypted { self.tls_port } else { self.port }
     }
 
-    /// Returns the fields that masters and Sentinels share.
-    fn describe(&self, name: String, port: u16, role: &str) -> InstanceFields {
-        let down = if self.is_available { "" } else { "s_down," };
+    /// Returns the fields that all instances share. A node that is not offered counts as down.
+    fn describe(&self, name: String, port: u16, role: &str, is_offered: bool) -> InstanceFields {
+        let down = if self.is_available && is_offered { "" } else { "s_down," };
         vec![
             ("name", name),
             ("ip", self.host.clone()),

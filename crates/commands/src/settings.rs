@@ -167,7 +167,6 @@ const SETTINGS: &[(&str, &str, SettingKind)] = settings![
     ("port", "0", Immutable),
     ("proto-max-bulk-len", "536870912", UpTo(&Bytes(1 << 20, i64::MAX), 512 << 20)),
     (COMPARE_RATE, "2097152", Bytes(0, 40 << 20)),
-    (READ_ONLY, "no", Switch),
     ("repl-backlog-size", "1048576", Fixed(NO_REPLICAS, &Bytes(1, i64::MAX))),
     ("replica-read-only", "yes", Fixed(NO_REPLICAS, &Switch)),
     ("replicaof", "", Immutable),
@@ -203,9 +202,6 @@ const REQUIREPASS: &str = "requirepass";
 /// The setting that limits the continuous comparison of replicas, in bytes per second and worker
 /// thread.
 pub const COMPARE_RATE: &str = "quorate-compare-rate";
-
-/// The setting with which `admin follow` keeps clients from writing until the cut-over.
-pub const READ_ONLY: &str = "quorate-read-only";
 
 /// Pairs of a setting's legacy name and current name. Both names refer to the same value.
 const ALIASES: &[(&str, &str)] = &[
@@ -399,11 +395,6 @@ impl Settings {
     /// Returns whether the durations of commands are recorded in histograms.
     pub fn tracks_latency(&self) -> bool {
         self.get("latency-tracking") == Some("yes")
-    }
-
-    /// Returns whether clients' writes are rejected.
-    pub fn is_read_only(&self) -> bool {
-        self.get(READ_ONLY) == Some("yes")
     }
 
     /// Returns the percentiles that `INFO latencystats` reports.

@@ -261,13 +261,11 @@ impl Config {
         fnv1a(format!("hash seed of {}", self.cluster).as_bytes())
     }
 
-    /// Returns the cluster's role, given the one that its map has stored.
-    pub fn role(&self, stored: Option<RoleState>) -> RoleState {
+    /// Returns the role with which a new cluster starts.
+    pub fn first_role(&self) -> RoleState {
         let is_standby = self.archive.as_ref().is_some_and(|archive| archive.standby);
-        stored.unwrap_or(RoleState {
-            role: if is_standby { ClusterRole::Standby } else { ClusterRole::Primary },
-            ..RoleState::default()
-        })
+        let role = if is_standby { ClusterRole::Standby } else { ClusterRole::Primary };
+        RoleState { role, ..RoleState::default() }
     }
 
     /// Checks that the cluster can be a standby.

@@ -16,13 +16,18 @@
 //!
 //! The last column is cautious. It omits nodes that send no report. If links are broken, it counts
 //! only the replicas that the worst connected one can reach.
+//!
+//! A cluster with an archive is healthy only while it also keeps up with that archive. A primary
+//! that cannot write it is degraded, and a standby without data is unavailable.
 
+mod archive;
 mod findings;
 pub mod local;
 mod sentence;
 #[cfg(test)]
 mod tests;
 
+pub use self::archive::best_report;
 pub use self::sentence::numbered;
 
 use self::findings::{Findings, Observations};
@@ -38,8 +43,9 @@ pub struct ClusterHealth {
     pub level: HealthLevel,
     /// The level, the problems, the risk to data, and the number of nodes that may fail.
     pub sentence: String,
-    /// Whether a failure has left acknowledged writes out of reach, or on too few replicas. A table
-    /// that is configured with one replica counts only while one of its nodes is missing.
+    /// Whether a failure has left acknowledged writes out of reach, on too few replicas, or outside
+    /// the archive or the standby. A table that is configured with one replica counts only while one
+    /// of its nodes is missing.
     pub data_at_risk: bool,
     /// The number of further nodes that may fail, whichever they are, without an outage of any
     /// table.
@@ -55,7 +61,7 @@ pub struct ClusterHealth {
 /// Returns the cluster's health. `nodes` must list every configured node.
 pub fn assess(layout: &[TableLayout], nodes: &[NodeObservation]) -> ClusterHealth {
     let seen = Observations::new(nodes);
-    let mut findings = Findings::default();
+    let mut findings = Findings { archive: archive::judge(nodes), ..Findings::default() };
     for tables in layout {
         for range in &tables.ranges {
             findings.add(tables, range, seen.judge(tables, range));
@@ -77,12 +83,13 @@ pub fn assess(layout: &[TableLayout], nodes: &[NodeObservation]) -> ClusterHealt
     } else {
         HealthLevel::Degraded
     };
+    let level = findings.archive.as_ref().map_or(level, |archive| level.max(archive.level));
     // Tables with different quorums can share a partition.
     let under_replicated = findings.under_replicated.difference(&findings.unavailable);
     ClusterHealth {
         level,
         sentence: sentence::compose(level, layout, &seen, &findings),
-        data_at_risk: level != HealthLevel::Forming && !findings.risks.is_empty(),
+        data_at_risk: level != HealthLevel::Forming && findings.has_risks(),
         may_fail: findings.may_fail.values().copied().min().unwrap_or(0),
         unavailable: findings.unavailable.iter().copied().collect(),
         under_replicated: under_replicated.copied().collect(),

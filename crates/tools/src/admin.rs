@@ -193,10 +193,16 @@ enum AdminCommand {
     Compare(compare::CompareOptions),
     /// Restore a backup, or any moment of an archive, into a cluster of any size
     Restore(restore::RestoreArgs),
-    /// Make a standby the primary, and state which writes may be lost
+    /// Make a standby the primary, and state which writes may be lost; also abandons a migration
     Promote(roles::PromoteArgs),
     /// Make the primary a standby, once all of its writes are in the archive
     Demote(roles::DemoteArgs),
+    /// Let the primary begin a new archive, after the old one was lost or archive.url has changed
+    NewArchive {
+        /// Stop waiting for the first restorable moment after this long
+        #[arg(long, default_value = "60s", value_name = "TIME", value_parser = parse_duration)]
+        timeout: Duration,
+    },
     /// Load RDB files of Redis or Valkey into the cluster
     Import(import::Import),
     /// Copy a running Redis or Valkey with SCAN and DUMP; exact only if its writers are stopped
@@ -336,6 +342,7 @@ fn serve(admin: &Admin, recover: Recover) -> Result<(), Failure> {
         AdminCommand::Restore(args) => args.verify()?.restore(&cluster()?, args),
         AdminCommand::Promote(args) => roles::promote(cluster()?, args, admin.config.as_deref()),
         AdminCommand::Demote(args) => roles::demote(cluster()?, args),
+        AdminCommand::NewArchive { timeout } => roles::new_archive(cluster()?, *timeout),
         AdminCommand::Import(import) => import.run(cluster()),
         AdminCommand::Copy(args) => copy::run(&cluster()?, args),
     }

@@ -1,4 +1,5 @@
-//! A *duty*: the work that the cluster's role requires, such as archiving or promoting a standby.
+//! Performs a *duty*: the work that the cluster's role requires, such as archiving or promoting a
+//! standby. [`quorate_archive::role`] chooses the duty, and the role that follows its outcome.
 //!
 //! The leader of the catalog (the metadata partition) performs the duty, and can fail at any step.
 //! So each step is repeatable, and the next role is stored last. If node 1 crashes halfway through
@@ -18,15 +19,16 @@ use crate::net::credentials::random;
 use futures::future::LocalBoxFuture;
 use quorate_acl::edit::UsersEdit;
 use quorate_acl::users::Users;
-use quorate_archive::archive::Archive;
+use quorate_archive::archive::{Archive, Found};
 use quorate_archive::archiver::{self, ArchiverSetup};
 use quorate_archive::codec::{ArchiveKey, Codec};
 use quorate_archive::error::{ArchiveError, Result};
-use quorate_archive::manifest::Manifest;
+use quorate_archive::manifest::{ArchiveWriter, Manifest};
+use quorate_archive::role::{self, Duty, Identity, Outcome, Remainder};
 use quorate_archive::source::{self, Request, Response, Scope, Source};
 use quorate_archive::standby::{CatalogCopy, Committer, Follower, LocalCluster, take_over};
 use quorate_archive::store::RetryingStore;
-use quorate_base::archive::{ArchiveStatus, ClusterRole, Promotion, RoleState};
+use quorate_base::archive::{ArchiveStatus, Promotion, RoleState};
 use quorate_base::class::Durability;
 use quorate_base::ids::{Millis, NodeId, PartitionId, TableIndex};
 use quorate_base::rules::limit;
@@ -70,6 +72,10 @@ const BATCH_PART: usize = 64;
 /// How long that transaction waits for leaders and locks before it is planned again.
 const BATCH_WAIT: Duration = Duration::from_secs(3);
 
+/// How long a demotion lets started writes finish before it closes the partitions. Safety does not
+/// depend on it: a later write gets `-READONLY`, which an application sees as an error.
+const DEMOTION_DELAY: Duration = Duration::from_millis(250);
+
 /// How long a forced promotion waits for the store.
 const TAKEOVER_WAIT: Duration = Duration::from_secs(2);
 
@@ -77,64 +83,49 @@ const TAKEOVER_WAIT: Duration = Duration::from_secs(2);
 /// equal nodes always suffice.
 const KEYS_PERCENT: u64 = 70;
 
-const NOT_FOLLOWED: &str = "the location lacks the archive that the cluster has followed, so the \
-                            old primary is not fenced: correct that, or give archive.url a new \
-                            location";
-
-const FENCED: &str = "another cluster has been promoted: save any newer writes with `admin \
-                      backup`, and then run `admin demote --force`";
-
 /// One node's work for one epoch of the cluster's role.
-pub(super) struct Duty<'a> {
+pub(super) struct Performer<'a> {
     pub router: &'a Arc<Router>,
     pub env: &'a NodeEnv,
     pub config: &'a ArchiveConfig,
     pub key: &'a Option<ArchiveKey>,
     pub hasher: KeyHasher,
-    /// The cluster's id.
-    pub id: u64,
+    pub own: Identity,
     pub state: RoleState,
 }
 
-impl Duty<'_> {
-    /// Works until the role has ended, and stores the next one. Returns early if only the operator
+impl Performer<'_> {
+    /// Works until the duty has ended, and stores the next role. Returns early if only the operator
     /// can end it.
     pub(super) async fn run(&self) -> Result<()> {
-        let state = self.state;
-        let next = match state.role {
-            ClusterRole::Primary if state.is_forced => self.take_over_later().await?,
-            ClusterRole::Resuming => self.resume().await?,
-            ClusterRole::Primary => state.then(self.archive().await?),
-            ClusterRole::Demoting => {
+        let outcome = match role::duty(self.state) {
+            Duty::Archive => self.archive(false).await?,
+            Duty::Demote => {
+                sleep(DEMOTION_DELAY).await;
                 self.close().await?;
-                state.then(self.archive().await?)
+                self.archive(true).await?
             }
-            ClusterRole::Fenced => {
+            Duty::Resume => self.resume().await?,
+            Duty::Initialize => {
+                self.close().await?.begin_empty().await?;
+                Outcome::Initialized
+            }
+            Duty::Follow => self.follow().await?,
+            Duty::Promote => self.promote().await?,
+            Duty::ForcePromotion => self.promote_by_force().await?,
+            Duty::TakeOver => self.take_over_later().await?,
+            Duty::Close => {
                 if self.router.config().check_roles().is_ok() {
                     self.close().await?;
                 }
-                self.status().send_modify(|status| status.problem = Some(FENCED.into()));
+                self.status().send_modify(|status| status.problem = Some(role::FENCED.into()));
                 return Ok(());
             }
-            ClusterRole::Standby if state.epoch == 0 => {
-                self.close().await?.begin_empty().await?;
-                state.then(ClusterRole::Standby)
-            }
-            ClusterRole::Standby => {
-                let committer = self.close().await?;
-                let (archive, _) = self.open_related().await?;
-                match Follower::new(&archive, committer, self.id, state.is_forced)
-                    .await?
-                    .follow(self.config.delay)
-                    .await? {}
-            }
-            ClusterRole::Promoting if state.is_forced => self.promote_by_force().await?,
-            ClusterRole::Promoting => self.promote().await?,
-            ClusterRole::Restoring => return Ok(()),
+            Duty::Wait => return Ok(()),
         };
         let (reply, stored) = oneshot::channel();
         self.router.map_store.do_send(Edit {
-            edits: vec![MapEdit::SetRole(next)],
+            edits: vec![MapEdit::SetRole(role::after(self.state, outcome))],
             is_dry_run: false,
             period: Period::INTERNAL,
             reply,
@@ -142,13 +133,31 @@ impl Duty<'_> {
         stored.await.map_err(no_catalog)?.map(drop).map_err(no_catalog)
     }
 
-    async fn archive(&self) -> Result<ClusterRole> {
-        let (config, (archive, head)) = (self.router.config(), self.open().await?);
+    /// Returns whether the store says that another cluster has replaced this primary.
+    pub(super) async fn is_replaced(&self) -> Result<bool> {
+        let store = (self.env.open_store)(&self.config.url, false)?;
+        let (_, found) = Archive::resume(store, Codec { id: 0, key: self.key.clone() }).await?;
+        let is_replaced = found.head.is_some_and(|head| role::is_replaced(self.own, &head.writer));
+        Ok(is_replaced && !self.state.is_forced)
+    }
+
+    async fn archive(&self, is_demoting: bool) -> Result<Outcome> {
+        let (archive, head) = self.open().await?;
+        let Some(head) = head else {
+            let first =
+                Manifest::first(self.router.config().cluster(), self.own.hash_seed, self.own.id);
+            archive.claim(self.own.id).await?;
+            archive.create_checked(&archive.seal_segment(&first, Default::default())?).await?;
+            return Ok(Outcome::Found(archive.id()));
+        };
+        if role::is_replaced(self.own, &head.writer) {
+            return Ok(Outcome::Replaced);
+        }
+        if self.state.archive.is_none() {
+            return Ok(Outcome::Found(archive.id()));
+        }
         let setup = ArchiverSetup {
-            cluster: config.cluster().to_owned(),
-            id: self.id,
-            is_demoting: self.state.role == ClusterRole::Demoting,
-            hash_seed: config.hash_seed(),
+            is_demoting,
             catalog: self.catalog(),
             retention: self.config.retention,
             segment_bytes: limit(
@@ -156,131 +165,113 @@ impl Duty<'_> {
                 16 << 10,
             ),
         };
-        archiver::run(&archive, head, self, &setup, self.status()).await
+        archiver::run(&archive, head, self, &setup, self.status()).await.map(|()| Outcome::Demoted)
     }
 
-    async fn promote(&self) -> Result<RoleState> {
-        let archive = match self.open_related().await {
-            // The promotion must not wait for a corrected setting, and then depose a healthy
-            // primary.
-            Err(ArchiveError::Usage(_)) => return Ok(self.state.then(ClusterRole::Standby)),
+    async fn follow(&self) -> Result<Outcome> {
+        let committer = self.close().await?;
+        let (archive, _) = self.open().await?;
+        let mut follower =
+            Follower::new(&archive, committer, self.own.id, self.state.is_forced).await?;
+        if self.state.archive.is_none() {
+            follower.catch_up(follower.due(self.config.delay)).await?;
+            return Ok(Outcome::Found(archive.id()));
+        }
+        match follower.follow(self.config.delay).await? {}
+    }
+
+    async fn promote(&self) -> Result<Outcome> {
+        let archive = match self.open().await {
+            Err(ArchiveError::Usage(_)) => return Ok(Outcome::Unfit),
             opened => opened?.0,
         };
-        let mut follower = match Follower::new(&archive, self.close().await?, self.id, false).await
-        {
-            Err(ArchiveError::Usage(_)) => return Ok(self.state.then(ClusterRole::Standby)),
+        let committer = self.close().await?;
+        let mut follower = match Follower::new(&archive, committer, self.own.id, false).await {
+            Err(ArchiveError::Usage(_)) => return Ok(Outcome::Unfit),
             follower => follower?,
         };
         // A standby that cannot catch up must not stop a primary that still works.
         follower.catch_up(Millis::LATEST).await?;
-        let writer = take_over(&archive, self, (self.id, None), |_| true).await?;
+        let writer = self.take_over(&archive, None).await?;
         let cut = follower.catch_up(Millis::LATEST).await?;
         follower.committer.open().await?;
-        let promotion = Some(follower.committer.promotion(writer.is_lossless));
-        let has_eventual = cut.writer.id != self.id
-            && cut.chains.0.values().any(|chain| chain.end.eventual.is_some());
-        Ok(RoleState {
-            promotion,
-            ..self.state.then(if has_eventual {
-                ClusterRole::Restoring
-            } else {
-                ClusterRole::Primary
-            })
+        let time = follower.committer.applied().map(|(_, time)| time);
+        let has_eventual = cut.writer.id != self.own.id && cut.has_eventual_tables();
+        Ok(Outcome::Opened {
+            promotion: Promotion { time, promoted_at: self.now(), is_lossless: writer.is_lossless },
+            archive: Some(archive.id()),
+            remains: has_eventual.then_some(Remainder::EventualTables),
         })
     }
 
-    /// Opens the partitions with their present state, whether or not the store answers.
-    async fn promote_by_force(&self) -> Result<RoleState> {
+    async fn promote_by_force(&self) -> Result<Outcome> {
         let mut committer = self.close().await?;
         if committer.is_loading() {
-            return Ok(self.state.then(ClusterRole::Standby));
+            return Ok(Outcome::Unfit);
         }
-        // A repeated command continues the earlier promotion.
+        let (archive, time) = committer.applied().unzip();
         let promotion = Promotion {
-            is_lossless: false,
+            time: self.state.promotion.map_or(time, |earlier| earlier.time),
             promoted_at: self.now(),
-            ..self.state.promotion.unwrap_or(committer.promotion(false))
+            is_lossless: false,
         };
-        let attempt = async {
-            let (archive, _) = self.open_followed(promotion).await?;
-            take_over(&archive, self, (self.id, Some(promotion.promoted_at)), |_| true).await
-        };
-        let is_forced = !matches!(timeout(TAKEOVER_WAIT, attempt).await, Ok(Ok(_)));
+        let attempt =
+            async { self.take_over(&self.open().await?.0, Some(promotion.promoted_at)).await };
+        let has_failed = !matches!(timeout(TAKEOVER_WAIT, attempt).await, Ok(Ok(_)));
         committer.open().await?;
-        Ok(RoleState {
-            is_forced,
-            promotion: Some(promotion),
-            ..self.state.then(ClusterRole::Primary)
+        Ok(Outcome::Opened {
+            promotion,
+            archive: self.state.archive.or(archive),
+            remains: has_failed.then_some(Remainder::TakeOver),
         })
     }
 
-    /// Completes a forced promotion once the store answers. If yet another cluster has been
-    /// promoted meanwhile, that one stays.
-    async fn take_over_later(&self) -> Result<RoleState> {
-        let (promotion, mut role) =
-            (self.state.promotion.unwrap_or_default(), ClusterRole::Primary);
-        if let (archive, Some(_)) = self.open_followed(promotion).await? {
-            let writer =
-                take_over(&archive, self, (self.id, Some(promotion.promoted_at)), |writer| {
-                    writer.promoted_at < promotion.promoted_at
-                })
-                .await?;
-            if writer.id != self.id {
-                role = ClusterRole::Fenced;
-            }
-        }
-        Ok(RoleState { promotion: self.state.promotion, ..self.state.then(role) })
+    async fn take_over_later(&self) -> Result<Outcome> {
+        let (archive, Some(_)) = self.open().await? else { return Ok(Outcome::TookOver) };
+        let forced_at = self.state.promotion.unwrap_or_default().promoted_at;
+        let writer = self.take_over(&archive, Some(forced_at)).await?;
+        Ok(if writer.id == self.own.id { Outcome::TookOver } else { Outcome::Replaced })
     }
 
-    /// Cancels a demotion. The new segment revokes a final cut that may be on its way.
-    async fn resume(&self) -> Result<RoleState> {
-        if let (archive, Some(_)) = self.open().await? {
-            let writer = take_over(&archive, self, (self.id, None), |_| false).await?;
-            if writer.id != self.id && writer.former.contains_key(&self.id) {
-                return Ok(self.state.then(ClusterRole::Fenced));
-            }
+    async fn resume(&self) -> Result<Outcome> {
+        if let (archive, Some(_)) = self.open().await?
+            && role::is_replaced(self.own, &self.take_over(&archive, None).await?)
+        {
+            return Ok(Outcome::Replaced);
         }
         self.close().await?.open().await?;
-        Ok(RoleState {
-            promotion: Some(Promotion { is_lossless: true, ..Promotion::default() }),
-            ..self.state.then(ClusterRole::Primary)
-        })
+        let promotion = Promotion { is_lossless: true, ..Promotion::default() };
+        Ok(Outcome::Opened { promotion, archive: None, remains: None })
     }
 
-    /// Opens the archive from which a promoted cluster has its data. An unmounted directory looks
-    /// like a new location.
-    async fn open_followed(&self, promotion: Promotion) -> Result<(Archive, Option<Manifest>)> {
-        let (archive, head) = self.open_related().await?;
-        if promotion.source.is_some_and(|(id, location)| {
-            location == self.location() && (head.is_none() || id != archive.id())
-        }) {
-            return Err(ArchiveError::Usage(NOT_FOLLOWED.into()));
-        }
-        Ok((archive, head))
+    async fn take_over(
+        &self,
+        archive: &Archive,
+        forced_at: Option<Millis>,
+    ) -> Result<ArchiveWriter> {
+        let may_replace = |writer: &ArchiveWriter| role::may_replace(self.state, writer);
+        take_over(archive, self, (self.own.id, forced_at), may_replace).await
     }
 
+    /// Opens the location if the cluster may use it, and returns its newest manifest.
     async fn open(&self) -> Result<(Archive, Option<Manifest>)> {
-        let store = RetryingStore((self.env.open_store)(&self.config.url)?, self.status().clone());
-        Archive::resume(Box::new(store), Codec { id: self.id, key: self.key.clone() }).await
-    }
-
-    /// Opens an archive whose log this cluster can replay. The name seeds the hashes by which
-    /// `SPOP` picks its members.
-    async fn open_related(&self) -> Result<(Archive, Option<Manifest>)> {
-        let problem = match self.open().await? {
-            (_, None) if self.state.role != ClusterRole::Primary => {
-                "the archive is empty: check archive.url, and start the primary".into()
+        let is_writer = role::duty(self.state) != Duty::Follow;
+        let may_create = self.state.archive.is_none() && role::duty(self.state) == Duty::Archive;
+        let store = match (self.env.open_store)(&self.config.url, may_create) {
+            Err(missing @ ArchiveError::Missing(_)) => {
+                role::check_location(self.state, self.own, &Found::default())?;
+                return Err(missing);
             }
-            (_, Some(head)) if head.writer.id == 0 => {
-                "the location has a manual backup: use `admin restore`".into()
-            }
-            (_, Some(head)) if head.hash_seed != self.router.config().hash_seed() => format!(
-                "the archive is that of cluster '{}': a standby needs the same name",
-                head.cluster
-            ),
-            opened => return Ok(opened),
+            store => store?,
         };
-        Err(ArchiveError::Usage(problem))
+        let store = Box::new(RetryingStore(store, self.status().clone()));
+        let codec = Codec { id: u64::from_le_bytes(new_token()?), key: self.key.clone() };
+        let (archive, found) = Archive::resume(store, codec).await?;
+        role::check_location(self.state, self.own, &found)?;
+        if is_writer && found.creator.is_none() && found.head.is_some() {
+            archive.reclaim(self.own.id).await?;
+        }
+        Ok((archive, found.head))
     }
 
     /// Makes the partitions reject writes, and returns their only remaining writer.
@@ -319,7 +310,7 @@ fn no_catalog<E>(_: E) -> ArchiveError {
     ArchiveError::Unavailable("the catalog is unavailable".into())
 }
 
-impl LocalCluster for Duty<'_> {
+impl LocalCluster for Performer<'_> {
     fn wall_clock(&self) -> Millis {
         self.now()
     }
@@ -373,10 +364,6 @@ impl LocalCluster for Duty<'_> {
         })
     }
 
-    fn location(&self) -> u32 {
-        self.hasher.digest(self.config.url.as_bytes()) as u32
-    }
-
     fn capacity(&self) -> u64 {
         let map = self.router.map();
         let replicas = TableIndex::all()
@@ -400,8 +387,7 @@ impl LocalCluster for Duty<'_> {
                 .newer(CatalogRecord::Map, 0, ClusterMap::parse)
                 .await
                 .map_err(no_catalog)?;
-            let is_current =
-                map.and_then(|map| map.role).is_none_or(|state| state.epoch <= self.state.epoch);
+            let is_current = map.is_none_or(|map| map.role.epoch <= self.state.epoch);
             is_current
                 .then_some(())
                 .ok_or_else(|| ArchiveError::Unavailable("the cluster's role has changed".into()))
@@ -442,7 +428,7 @@ impl LocalCluster for Duty<'_> {
     }
 }
 
-impl Source for Duty<'_> {
+impl Source for Performer<'_> {
     fn now(&self) -> Millis {
         (self.env.clock)().wall
     }

@@ -37,7 +37,7 @@ pub fn configure_core(
 ) {
     if let Some(archive) = &config.archive {
         let is_archived = |id: &PartitionId| {
-            config.role(map.role).role != ClusterRole::Standby
+            !matches!(map.role.role, ClusterRole::Standby | ClusterRole::Fenced)
                 && archived_tables(&map.schema, *id, archive.caches || *id == map.catalog).is_some()
         };
         let bytes_max = Memory(config.node_memory as usize).part(TAILS_PART).min(TAILS_BYTES_MAX);
@@ -69,7 +69,7 @@ impl Handler<SetMap> for Bucket {
         }
         self.core.set_placement(placement);
         configure_core(&mut self.core, own, &map, &config);
-        worker.set_map(&map, config.role(map.role));
+        worker.set_map(&map);
         for node in &map.removed {
             if self.core.node_removed(*node, now, &mut self.out) {
                 worker.on_node_down(*node, true, true);

@@ -35,10 +35,10 @@ impl Metrics {
 
     /// Returns the state of the archive, if the cluster has one.
     pub(super) fn archive_status(&self) -> Option<ArchiveStatus> {
-        self.config.archive.as_ref().map(|_| ArchiveStatus {
-            role: self.router.role().role,
-            ..self.router.archive.borrow().clone()
-        })
+        self.config.archive.as_ref()?;
+        let (state, status) = (self.router.role(), self.router.archive.borrow().clone());
+        let is_loading = status.is_loading || state.is_empty_standby();
+        Some(ArchiveStatus { role: state.role, is_loading, ..status })
     }
 
     fn cluster_gauges(&self, details: &NodeDetails) -> ClusterGauges {

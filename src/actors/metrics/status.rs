@@ -51,6 +51,7 @@ impl Metrics {
             is_catching_up: self.history.is_catching_up(&view, now.mono),
             is_disk_stalled: self.router.is_disk_stalled.load(Ordering::Relaxed),
             has_expired_certificate: self.certificate_expiry().is_some_and(|last| last < second),
+            lacks_data: !self.router.role().serves_reads(),
             unavailable,
         }
     }

@@ -295,7 +295,7 @@ pub(super) fn check_state(
     let checked = gate::check_role((spec, argv), client, worker.node.role(), |table| {
         worker.setup.slot_map.is_eventual(table)
     })
-    .and_then(|()| gate::check(spec, client, worker.node.readiness(), worker.node.is_read_only()));
+    .and_then(|()| gate::check(spec, client, worker.node.readiness()));
     if worker.monitors.any() && gate::is_monitored(spec, &checked) {
         worker.monitors.feed(client, argv);
     }

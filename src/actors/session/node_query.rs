@@ -180,7 +180,10 @@ impl Session {
         is_dry_run: bool,
     ) -> Result<Arc<ClusterMap>, CommandError> {
         let edits = parse_edits(edits).map_err(|problem| format!("ERR {problem}"))?;
-        if edits.iter().any(|edit| matches!(edit, MapEdit::SetRole(_))) {
+        if edits
+            .iter()
+            .any(|edit| matches!(edit, MapEdit::SetRole(next) if !next.role.is_primary()))
+        {
             self.worker
                 .router
                 .config()

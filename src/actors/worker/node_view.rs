@@ -25,7 +25,6 @@ use std::time::Duration;
 pub struct NodeView {
     router: Arc<Router>,
     readiness: RefCell<Readiness>,
-    is_read_only: Cell<bool>,
     role: Cell<RoleState>,
     /// Whether the node is formed and not read-only. Every request reads this.
     accepts_all: Cell<bool>,
@@ -46,7 +45,6 @@ impl NodeView {
     pub(super) fn new(router: Arc<Router>, setup: &WorkerSetup) -> NodeView {
         NodeView {
             readiness: RefCell::new(Readiness::Waiting(router.other_nodes().collect())),
-            is_read_only: Cell::new(setup.settings.is_read_only()),
             role: Cell::new(router.role()),
             accepts_all: Cell::new(false),
             router,
@@ -74,7 +72,7 @@ impl NodeView {
 
     /// Returns whether clients' writes are rejected.
     pub fn is_read_only(&self) -> bool {
-        self.is_read_only.get() || self.role() != ClusterRole::Primary
+        self.role() != ClusterRole::Primary
     }
 
     /// Returns whether the cluster is a primary or a standby.
@@ -160,8 +158,6 @@ impl NodeView {
         let is_unchanged = idle == limits.idle.as_millis().div_ceil(1000) as u64;
         self.idle.set(if is_unchanged { limits.idle } else { Duration::from_secs(idle) });
         self.limits.set(limits);
-        self.is_read_only.set(settings.is_read_only());
-        self.accepts_all.set(self.serves() && !self.is_read_only());
         self.stream_block.set(settings.collections().stream_block());
         let stats = NodeStats { settings, ..NodeStats::clone(&self.stats.borrow()) };
         self.stats.replace(Arc::new(stats));

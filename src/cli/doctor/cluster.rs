@@ -2,8 +2,7 @@
 
 use super::findings::Findings;
 use super::machine::check_certificate;
-use quorate_base::archive::ClusterRole;
-use quorate_console::health::{HealthLevel, numbered};
+use quorate_console::health::{HealthLevel, best_report, numbered};
 use quorate_console::status_page::StatusPage;
 use quorate_sys::clock::wall_clock;
 use quorate_tools::admin::NodeSurvey;
@@ -11,9 +10,6 @@ use quorate_tools::output::FailureKind;
 
 /// The difference between two nodes' clocks, in ms, above which TTLs become visibly wrong.
 const SKEW_MAX_MS: i64 = 500;
-
-/// The age in ms of the archive's newest state above which the archive counts as behind.
-const ARCHIVE_LAG_MAX_MS: u64 = 60_000;
 
 /// Runs the checks.
 pub(super) fn examine(nodes: &[NodeSurvey], findings: &mut Findings) {
@@ -23,7 +19,10 @@ pub(super) fn examine(nodes: &[NodeSurvey], findings: &mut Findings) {
         let advice = format!("{} See `quorate status`.", health.sentence);
         match health.level {
             HealthLevel::Healthy => findings.ok("cluster", health.sentence),
-            _ if health.unavailable.is_empty() => findings.warn("cluster", advice),
+            HealthLevel::Degraded => findings.warn("cluster", advice),
+            HealthLevel::Forming if health.unavailable.is_empty() => {
+                findings.warn("cluster", advice)
+            }
             _ => findings.error("cluster", FailureKind::Degraded.with(advice)),
         }
     }
@@ -77,7 +76,7 @@ fn check_clocks(nodes: &[NodeSurvey], findings: &mut Findings) {
 
 fn check_archive(pages: &[&StatusPage], findings: &mut Findings) {
     let reports = pages.iter().filter_map(|page| page.own.archive.as_ref());
-    let Some(archive) = reports.max_by_key(|one| (one.is_active, one.newest)) else {
+    let Some(archive) = best_report(reports) else {
         return findings
             .skip("archive", "there is none; set archive.url to be able to undo a FLUSHALL");
     };
@@ -87,9 +86,9 @@ fn check_archive(pages: &[&StatusPage], findings: &mut Findings) {
         (None, None) => findings.warn("archive", format!("nothing is restorable yet; {remedy}")),
         (None, Some(newest)) => {
             let age = wall_clock().0.saturating_sub(newest.0);
-            let what = if archive.role == ClusterRole::Primary { "restorable" } else { "applied" };
+            let what = if archive.role.is_primary() { "restorable" } else { "applied" };
             let fact = format!("the newest {what} state is {} s old", age / 1000);
-            findings.judge("archive", age <= ARCHIVE_LAG_MAX_MS, fact, remedy);
+            findings.judge("archive", !archive.is_behind, fact, remedy);
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use super::backups::{start_afresh, write_filler};
 use crate::machine::Condition;
-use crate::object_store::{directory, inspect, with_store};
+use crate::object_store::{count, directory, inspect, with_store};
 use crate::scripted::{Cluster, Setup, TIMEOUT, ms, seconds};
 use futures::FutureExt;
 use quorate_archive::archive::{Archive, segment_name};
@@ -195,6 +195,29 @@ fn moments_amid_splits_and_merges_have_all_keys() {
 }
 
 #[test]
+fn landmark_after_a_split_in_a_long_outage_is_restorable() {
+    Setup::elastic().with(ARCHIVE).detects(Rule::ParentsAwaitTheArchive).run(|cluster| {
+        // The first parent stays in any case, because it has the catalog.
+        cluster.admin("partitions split 0");
+        write_filler(cluster, 20, 10);
+        archived(cluster);
+        with_store(|store| store.is_down = true);
+        write_filler(cluster, 21, 10);
+        cluster.advance(seconds(2));
+        cluster.admin("partitions split 2");
+        write_filler(cluster, 30, 10);
+        cluster.call(1, "FLUSHALL");
+        cluster.advance(seconds(30));
+        with_store(|store| store.is_down = false);
+        archived(cluster);
+        assert_eq!(query_at(cluster, "--before flushall", "DBSIZE"), "30");
+        cluster.wait_for("the parent is deleted", TIMEOUT, || {
+            cluster.map(1).placement.partitions().all(|id| id.0 != 2).then_some(())
+        });
+    });
+}
+
+#[test]
 #[ignore = "slow: run .ci/extended exhaustive"]
 fn parent_deleted_during_an_outage_does_not_stand_in_for_its_children() {
     Setup::elastic().with(ARCHIVE).detects(Rule::CutsExcludeFormerPartitions).run(|cluster| {
@@ -206,8 +229,13 @@ fn parent_deleted_during_an_outage_does_not_stand_in_for_its_children() {
         cluster.advance(seconds(2));
         cluster.admin("partitions split 2");
         write_filler(cluster, 200, 10);
-        cluster.advance(seconds(90));
         let recent = status(cluster).newest.unwrap().0 + 60_000;
+        // A node that restarts from a snapshot no longer keeps the parent for its entries.
+        cluster.admin("snapshot");
+        cluster.advance(seconds(2));
+        cluster.kill_all(&[1, 2, 3]);
+        cluster.start_all();
+        cluster.advance(seconds(90));
         with_store(|store| store.is_down = false);
         let first = cluster.wait_for("the archive catches up", TIMEOUT, || {
             status(cluster).newest.filter(|time| time.0 > recent)
@@ -279,7 +307,9 @@ fn long_outage_blocks_no_write_and_leaves_a_gap() {
             cluster.call(1, "SET a 2");
             cluster.advance(seconds(15));
             (0..40).for_each(|_| write_filler(cluster, 20, 50_000));
-            assert!(cluster.admin("status").contains("the store is down"));
+            let report = cluster.admin_fails("status", "the store is down");
+            assert!(report.contains("recent writes are not in the archive"), "{report}");
+            assert_eq!(cluster.http(1, "/readyz").unwrap().0, 200);
             with_store(|store| store.is_down = false);
             let after = archived(cluster);
             assert!(cluster.log(1).contains("starting again from a snapshot"));
@@ -327,7 +357,9 @@ fn idle_cluster_sends_few_requests_and_a_wrong_date_deletes_nothing() {
         cluster.advance(seconds(38));
         let before = with_store(|store| store.requests);
         cluster.advance(seconds(30));
-        assert!(with_store(|store| store.requests) <= before + 5);
+        // Two checks of the location, and up to two passes over the few objects.
+        let objects = count(&directory("a")) as u64;
+        assert!(with_store(|store| store.requests) <= before + 6 + 2 * objects, "{objects}");
         (1..=3).for_each(|id| cluster.shift_clock(id, 3_600_000));
         cluster.call(1, "SET a 3");
         cluster.advance(seconds(115));
@@ -426,7 +458,7 @@ fn missing_objects_cause_new_snapshots_and_no_loss_of_history() {
         ["owner".into(), segment_name(last)]
             .iter()
             .for_each(|name| fs::remove_file(directory("a").join(name)).unwrap());
-        cluster.wait_for_log(1, &["is missing; starting again"]);
+        cluster.wait_for_log(1, &["is missing or damaged; starting again"]);
         assert_eq!(query_at(cluster, &archived(cluster), "GET n"), "\"4\"");
         assert_eq!(query_at(cluster, &moments[0], "GET n"), "\"1\"");
     });
@@ -500,12 +532,9 @@ fn damaged_segment_hides_no_later_landmark() {
         });
         cluster.kill_all(&[1, 2, 3]);
         fs::remove_file(&paths[1]).unwrap();
-        let head = fs::read(&paths[2]).unwrap();
         fs::write(&paths[2], "damaged").unwrap();
         cluster.start_all();
-        cluster.wait_for_log(1, &["delete that object"]);
-        fs::write(&paths[2], head).unwrap();
-        cluster.advance(seconds(10));
+        archived(cluster);
         cluster.call(1, "FLUSHALL");
         archived(cluster);
         let history = cluster.admin(&command("history", ""));
@@ -521,9 +550,10 @@ fn store_that_overwrites_objects_is_refused() {
         cluster.start_all();
         assert_eq!(cluster.call(1, "SET a 1"), "OK");
         cluster.wait_for("the status names the problem", TIMEOUT, || {
-            cluster.admin("status").contains("the store overwrites objects").then_some(())
+            cluster.try_admin("status").err().filter(|text| text.contains("overwrites objects"))
         });
         assert!(!directory("a").join(segment_name(0)).exists());
+        cluster.skip_final_checks("the cluster cannot become healthy");
     });
 }
 
@@ -612,4 +642,166 @@ fn caches_are_archived_on_request() {
             cluster.admin(&command("restore", &format!("{moment} --db 1 --map-db 1:9")));
             assert_eq!(cluster.connect_to_table(2, 9).call("GET a"), "\"1\"");
         });
+}
+
+/// Replaces the archive with an empty directory, as a missing mount does, and returns its undoing.
+fn unmount() -> impl Fn() {
+    let [point, real, local] = ["a", "real", "local"].map(directory);
+    fs::rename(&point, &real).unwrap();
+    let _ = fs::rename(&local, &point);
+    move || {
+        let _ = fs::rename(&point, &local);
+        fs::rename(&real, &point).unwrap();
+    }
+}
+
+#[test]
+fn missing_mount_is_not_taken_for_a_new_archive() {
+    let setup = Setup::new().nodes(1).with(ARCHIVE).with("partitions: 1");
+    setup.detects(Rule::ArchivesAreRemembered).detects(Rule::WritesAreReadBack).run(|cluster| {
+        // The strays of the earlier rounds must not pass for the archive either.
+        for (round, moment) in (1..).zip(["restart", "write", "write", "idle"]) {
+            archived(cluster);
+            let (claimed, mount) = (status(cluster).newest, unmount());
+            if moment == "restart" {
+                cluster.kill(1);
+                cluster.start(1);
+            }
+            if moment != "idle" {
+                cluster.call(1, "INCR n");
+                for _ in 0..30 {
+                    cluster.advance(ms(100));
+                    assert!(status(cluster).newest <= claimed, "at the {moment}");
+                }
+            }
+            cluster.advance(seconds(if moment == "idle" { 16 } else { 1 }));
+            cluster.admin_fails("status", "lacks this cluster's archive");
+            assert_eq!(status(cluster).newest, None);
+            mount();
+            archived(cluster);
+            let file = directory(&format!("{round}.rdb"));
+            cluster.admin(&command(&format!("export {} --archive", file.display()), ""));
+        }
+        assert!(!cluster.log(1).contains("starting again"));
+        assert!(cluster.admin(&command("verify-backup", "")).contains("intact: 1 keys"));
+    });
+}
+
+#[test]
+fn operator_begins_a_new_archive_and_the_old_one_is_then_refused() {
+    Setup::new().nodes(1).with(ARCHIVE).with("partitions: 1").run(|cluster| {
+        cluster.call(1, "SET a 1");
+        archived(cluster);
+        assert!(cluster.admin("new-archive").contains("which it continues"));
+        cluster.stop(1);
+        let mount = unmount();
+        cluster.start(1);
+        assert!(cluster.admin("new-archive").contains("the new archive is restorable"));
+        assert!(cluster.admin(&command("verify-backup", "")).contains("intact: 1 keys"));
+        mount();
+        cluster.wait_for_log(1, &["lacks this cluster's archive"]);
+        let _ = unmount();
+        archived(cluster);
+    });
+}
+
+#[test]
+fn truncated_object_is_reported_and_later_moments_are_restorable() {
+    for is_snapshot in [false, true] {
+        Setup::new().nodes(1).with(ARCHIVE).with("partitions: 1").run(|cluster| {
+            let write = || {
+                cluster.call(1, "INCR n");
+                archived(cluster)
+            };
+            let truncate = |path| fs::File::create(directory("a").join(path)).unwrap();
+            write();
+            let name = segment_name(count(&directory("a/log")) as u64);
+            let lost = [write(), write()];
+            truncate(name.clone().into());
+            with_store(|store| store.refused = Some("snapshots/"));
+            cluster.wait_for_log(1, &[&name, "starting again from snapshots"]);
+            cluster.advance(seconds(11));
+            cluster.admin_fails("status", "recent writes are not in the archive");
+            let claim = quorate_logging::time::format(status(cluster).newest.unwrap());
+            let history = cluster.admin(&command("history", ""));
+            assert!(history.contains(&format!(" to {claim}\n")), "{history}");
+            with_store(|store| store.refused = None);
+            let mut last = archived(cluster);
+            if is_snapshot {
+                let snapshots = fs::read_dir(directory("a/snapshots")).unwrap();
+                snapshots.for_each(|one| drop(truncate(one.unwrap().path().join("0"))));
+                cluster.wait_for_log(1, &["snapshots/", "starting again from snapshots"]);
+                last = archived(cluster);
+            }
+            // Later passes find the same loss again.
+            let gaps = status(cluster).gaps;
+            cluster.advance(seconds(45));
+            assert!(gaps > 0 && status(cluster).gaps == gaps, "{gaps}");
+            assert!(cluster.admin(&command("history", "")).contains("cannot be restored"));
+            let restore = |moment: &str| {
+                cluster.try_admin(&command("restore", &format!("{moment} --db 0 --map-db 0:9")))?;
+                Ok::<_, String>(
+                    cluster.connect_to_table(1, 9).pipeline(&["GET n", "DEL n"]).remove(0),
+                )
+            };
+            assert!(lost.iter().all(|moment| restore(moment).is_err()));
+            let moments = [format!("--at {claim}"), last];
+            assert_eq!(moments.map(|moment| restore(&moment).unwrap()), ["\"1\"", "\"3\""]);
+        });
+    }
+}
+
+#[test]
+#[ignore = "slow: run .ci/extended exhaustive"]
+fn damage_that_only_older_moments_need_is_listed_without_new_snapshots() {
+    Setup::new().with("archive: { url: a, retention: 3m }").with("partitions: 1").run(|cluster| {
+        archived(cluster);
+        let name = segment_name(count(&directory("a/log")) as u64);
+        cluster.call(1, "INCR n");
+        let lost = archived(cluster);
+        cluster.wait_for("a snapshot is stored", 4 * TIMEOUT, || {
+            (count(&directory("a/snapshots")) > 0).then_some(())
+        });
+        let kept = archived(cluster);
+        fs::remove_file(directory("a").join(&name)).unwrap();
+        cluster.wait_for_log(1, &[&name, "lists the times"]);
+        archived(cluster);
+        let history = cluster.admin(&command("history", ""));
+        let line = history.lines().find(|line| line.contains(&name)).unwrap();
+        let end = line.split(' ').rfind(|word| word.ends_with('Z')).unwrap();
+        assert!(lost < format!("--at {end}") && format!("--at {end}") <= kept, "{history}");
+        assert_eq!(query_at(cluster, &format!("--at {end}"), "GET n"), "\"1\"");
+        assert_eq!((status(cluster).gaps, count(&directory("a/snapshots"))), (1, 1));
+    });
+}
+
+#[test]
+fn full_store_recovers_once_objects_have_expired() {
+    let setup = Setup::new().nodes(1).with("archive: { url: a, retention: 10s }");
+    setup.with("partitions: 1").run(|cluster| {
+        for restarts in [false, true] {
+            for _ in 0..12 {
+                cluster.call(1, "INCR n");
+                cluster.advance(seconds(1));
+            }
+            // Something else takes the space, also that of the next few deletions.
+            with_store(|store| store.capacity = Some(0));
+            if restarts {
+                cluster.kill(1);
+                cluster.start(1);
+            }
+            let before = count(&directory("a"));
+            cluster.call(1, "INCR n");
+            cluster.advance(seconds(15));
+            let history = cluster.admin(&command("history", ""));
+            let oldest = history.split(' ').find(|word| word.ends_with('Z')).unwrap();
+            let file = directory(&format!("{restarts}.rdb"));
+            let export = format!("export {} --archive", file.display());
+            cluster.admin(&command(&export, &format!("--at {oldest}")));
+            with_store(|store| store.capacity = Some(before - 2));
+            archived(cluster);
+            with_store(|store| store.capacity = None);
+        }
+        cluster.admin(&command("verify-backup", ""));
+    });
 }

@@ -3,6 +3,7 @@
 use crate::client::{elements, number, text};
 use crate::plan::{CLUSTER_PORT, SENTINEL_PORT, host};
 use crate::scripted::{Client, Cluster, Setup, TIMEOUT, seconds};
+use quorate_archive::role::Command;
 
 /// Connects to a node's cluster port, once the node has the statistics that redirects need.
 fn cluster_client(cluster: &Cluster, id: u16) -> Client {
@@ -165,10 +166,10 @@ fn rejected_script_is_answered_after_the_scripts_before_it() {
         let lines = [call("EVAL", &own), call("EVAL", &other), call("EVAL", &own)];
         assert_eq!(kinds(cluster_client(cluster, 1).pipeline(&lines)), ["1", "-MOVED", "1"]);
 
-        assert_eq!(cluster.call(1, "CONFIG SET quorate-read-only yes"), "OK");
+        cluster.request_role(&[1, 2, 3], Command::Migrate);
         let lines = [call("EVAL_RO", &own), call("EVAL", &own), "PING".into()];
         assert_eq!(kinds(cluster.connect(1).pipeline(&lines)), ["1", "-READONLY", "PONG"]);
-        assert_eq!(cluster.call(1, "CONFIG SET quorate-read-only no"), "OK");
+        cluster.admin("promote");
     });
 }
 

@@ -1,6 +1,7 @@
 //! Holds, which suspend expiry and eviction during a migration.
 
 use crate::scripted::{Rule, Setup, ms, seconds};
+use quorate_archive::role::Command;
 use quorate_resp::Value;
 
 /// Transactions and scripts run on copies of the keys, which must not expire either.
@@ -76,8 +77,8 @@ fn read_only_cluster_accepts_only_the_writes_of_its_follower() {
         let [mut follower, mut worker, mut client] = [1, 2, 3].map(|id| cluster.connect(id));
         worker.send("BLPOP jobs 0");
         assert_eq!(client.pipeline(&["MULTI", "LPOP jobs"]), ["OK", "QUEUED"]);
-        let lines = ["CONFIG SET quorate-read-only yes", "CLUSTER WRITABLE", "RPUSH jobs a"];
-        assert_eq!(follower.pipeline(&lines), ["OK", "OK", "1"]);
+        cluster.request_role(&[1, 2, 3], Command::Migrate);
+        assert_eq!(follower.pipeline(&["CLUSTER WRITABLE", "RPUSH jobs a"]), ["OK", "1"]);
         assert_eq!(worker.reply(), "nil");
         assert!(client.call("EXEC").starts_with("-EXECABORT"));
         for line in ["LPOP jobs", "BLPOP jobs 0", "FLUSHALL", "EVAL return 0", "FUNCTION FLUSH"] {
@@ -88,7 +89,7 @@ fn read_only_cluster_accepts_only_the_writes_of_its_follower() {
         cluster.start(3);
         assert!(cluster.call(3, "LPOP jobs").starts_with("-READONLY"));
         assert_eq!(cluster.call(3, "LLEN jobs"), "1");
-        assert_eq!(cluster.call(3, "CONFIG RESET quorate-read-only"), "OK");
+        assert!(cluster.admin("promote").contains("the migration is abandoned"));
         assert_eq!(worker.call("LPOP jobs"), "\"a\"");
     });
 }

@@ -2,9 +2,11 @@
 
 use super::backups::write_filler;
 use crate::object_store::{directory, with_store};
+use crate::plan::{SENTINEL_PORT, host};
 use crate::scripted::{Client, Cluster, Rule, Setup, TIMEOUT, ms, seconds, show};
 use fastrand::Rng;
 use quorate_archive::archive::segment_name;
+use quorate_archive::role::Command;
 use quorate_base::archive::{ArchiveStatus, ClusterRole};
 use quorate_resp::Value;
 use std::fs;
@@ -43,7 +45,24 @@ impl<'a> Site<'a> {
             .iter()
             .filter(|id| !self.cluster.is_running(**id))
             .for_each(|id| self.cluster.launch(*id));
-        self.nodes.iter().for_each(|id| self.cluster.wait_ready(*id));
+        for &id in &self.nodes {
+            self.cluster.wait_for("the node serves", TIMEOUT, || {
+                self.cluster.http(id, "/readyz?exclude=role").filter(|(code, _)| *code == 200)
+            });
+        }
+    }
+
+    fn is_ready(&self) -> bool {
+        self.nodes.iter().all(|id| self.cluster.http(*id, "/readyz").unwrap().0 == 200)
+    }
+
+    /// Returns whether the site's Sentinel offers a master, and how many replicas it lists.
+    fn offer(&self) -> (bool, usize) {
+        let ask = |line| self.cluster.try_connect(self.nodes[0], SENTINEL_PORT).unwrap().call(line);
+        let is_offered = ask("SENTINEL GET-MASTER-ADDR-BY-NAME mymaster").starts_with('[');
+        assert_eq!(ask("SENTINEL MASTER mymaster").starts_with('['), is_offered);
+        assert_eq!(ask("SENTINEL MASTERS").contains("s_down"), !is_offered);
+        (is_offered, ask("SENTINEL REPLICAS mymaster").matches(r#""flags" "slave""#).count())
     }
 
     /// Directs the `admin` tool to this site.
@@ -390,7 +409,8 @@ fn switchover_and_back_loses_nothing() {
                 new.connect().pipeline(&["SELECT 2", "GET kept"])[1]
                     .contains("when it is promoted")
             );
-            new.tool().admin_fails("promote", "cannot restore the eventual tables");
+            new.tool().admin_fails("promote", "nothing was changed");
+            assert_eq!(cluster.map(new.nodes[0]).role.role, ClusterRole::Standby);
             assert!(
                 new.tool()
                     .admin(&format!("promote --archive {}", directory("a").display()))
@@ -485,7 +505,9 @@ fn old_primary_stops_accepting_writes_and_keeps_its_data() {
             cluster.kill_all(&primary.nodes);
             primary.restart();
             assert!(primary.call("SET a 1").contains("READONLY"));
-            assert_eq!(primary.call("MGET last new"), r#"["1" nil]"#);
+            assert!(primary.call("GET last").starts_with("-MASTERDOWN"));
+            let saved = primary.tool().admin(&format!("backup {}", directory("saved").display()));
+            assert!(saved.contains("backed up 2 keys"), "{saved}");
             for verb in ["demote", "promote"] {
                 primary.tool().admin_fails(verb, "--force");
             }
@@ -564,8 +586,8 @@ fn wrong_setting_deletes_no_data_and_a_demotion_can_be_cancelled() {
         used.tool().admin_fails("demote", "no archive");
         cluster.stop(4);
         let used = Site::start(cluster, &[4], &[STANDBY, "partitions: 1"]);
-        used.wait_problem("table 0 has keys");
-        assert_eq!(used.call("EXISTS precious"), "1");
+        used.wait_problem("belongs to another cluster");
+        assert_eq!(used.call("INCR precious"), "2");
         used.tool().admin("demote --force");
         assert_equal(&primary, &used);
 
@@ -576,7 +598,7 @@ fn wrong_setting_deletes_no_data_and_a_demotion_can_be_cancelled() {
         let _other = Site::start(cluster, &[5], &["archive: { url: b }", "partitions: 1"]);
         cluster.stop(4);
         let used = Site::start(cluster, &[4], &["archive: { url: b }", "partitions: 1"]);
-        used.wait_problem("from another archive");
+        used.wait_problem("lacks this cluster's archive");
         assert_eq!(used.call("EXISTS mark"), "1");
     });
 }
@@ -757,6 +779,7 @@ fn late_change_of_role_neither_wipes_a_cluster_nor_deposes_a_newer_primary() {
             new.catch_up(&old);
             with_store(|store| store.is_down = true);
             old.call("SET unarchived 1");
+            cluster.request_role(&old.nodes, Command::Demote);
             old.tool().admin_fails("demote --timeout 3s", "keeps trying");
             assert_eq!(old.tool().try_admin(cancel).is_ok(), cancel.ends_with("force"));
             cluster.kill(1);
@@ -772,7 +795,9 @@ fn late_change_of_role_neither_wipes_a_cluster_nor_deposes_a_newer_primary() {
             old.wait_status(|status| status.role == ClusterRole::Fenced);
             old.tool().admin_fails("status", "is fenced");
             cluster.advance(seconds(20));
-            assert_eq!([old.call("EXISTS unarchived"), new.call("INCR a")], ["1", "1"]);
+            let saved = old.tool().admin(&format!("backup {}", directory("saved").display()));
+            assert!(saved.contains("backed up 2 keys"), "{saved}");
+            assert_eq!(new.call("INCR a"), "1");
         });
     }
 }
@@ -804,7 +829,7 @@ fn promotion_does_not_mistake_an_unmounted_archive_for_a_new_one() {
         fs::rename(directory("a"), directory("away")).unwrap();
         new.tool().admin_fails("promote", "was not promoted");
         (0..2).for_each(|_| drop(new.tool().admin("promote --force")));
-        new.wait_problem("is not fenced");
+        new.wait_problem("lacks this cluster's archive");
         fs::rename(directory("away"), directory("a")).unwrap();
         old.restart();
         old.wait_status(|status| status.role == ClusterRole::Fenced);
@@ -825,6 +850,7 @@ fn switchover_waits_for_each_eventual_replica_and_cuts_off_a_stalled_tool() {
         old.tool().admin_fails("demote --timeout 8s", "on node 3");
         old.restart();
         old.tool().admin("demote");
+        cluster.request_role(&new.nodes, Command::Promote);
         new.tool().admin_fails("promote", "cannot restore the eventual tables");
         let mut stalled = new.connect();
         stalled.pipeline(&["CLIENT SETNAME stalled", "CLUSTER WRITABLE"]);
@@ -848,5 +874,113 @@ fn standby_follows_a_new_password() {
         cluster.advance(seconds(4));
         let replies = standby.connect().pipeline(&["EXISTS mark", "AUTH secret", "EXISTS mark"]);
         assert!(replies[0].contains("NOAUTH") && replies[2] == "1", "{replies:?}");
+    });
+}
+
+#[test]
+fn standby_setting_does_not_stop_a_running_primary() {
+    for first in [ARCHIVE, ""] {
+        Setup::new().with(first).with("partitions: 1").run(|cluster| {
+            let yaml = cluster.yaml_of(&[1, 2, 3], &format!("{STANDBY}\npartitions: 1"));
+            for id in 1..=3 {
+                cluster.stop(id);
+                cluster.set_yaml_of(id, &yaml);
+                cluster.start(id);
+                assert_eq!(cluster.call(id, "INCR n"), id.to_string());
+            }
+        });
+    }
+}
+
+#[test]
+fn standby_is_healthy_only_while_it_has_data_and_follows() {
+    Setup::new().nodes(1).with(ARCHIVE).with("partitions: 1").run(|cluster| {
+        let wrong = "archive: { url: typo, standby: true }";
+        let (primary, standby) =
+            (Site::first(cluster), Site::start(cluster, &[4, 5, 6], &[wrong, "partitions: 1"]));
+        standby.wait_problem("the archive is empty");
+        assert!(!standby.is_ready() && standby.offer() == (false, 0));
+        standby.tool().admin_fails("status", "Unavailable: the standby has not loaded");
+
+        cluster.kill_all(&standby.nodes);
+        let standby = Site::start(cluster, &[4, 5, 6], &[STANDBY, "partitions: 1"]);
+        standby.catch_up(&primary);
+        cluster.advance(seconds(1));
+        assert!(standby.is_ready() && standby.offer() == (false, 3));
+        standby.tool().admin("status");
+
+        fs::rename(directory("a"), directory("away")).unwrap();
+        cluster.advance(seconds(3));
+        let report = standby.tool().admin_fails("status", "Degraded: the standby is behind");
+        assert!(standby.is_ready() && !report.contains("up to date"), "{report}");
+    });
+}
+
+#[test]
+fn clients_are_sent_to_the_new_primary_and_the_switchover_is_no_gap() {
+    Setup::new().with(ARCHIVE).with("partitions: 1").run(|cluster| {
+        let (east, west) =
+            (Site::first(cluster), Site::start(cluster, &[4], &[STANDBY, "partitions: 1"]));
+        for (old, new) in [(&east, &west), (&west, &east)] {
+            new.catch_up(old);
+            cluster.advance(seconds(1));
+            assert_eq!([old.offer(), new.offer()], [(true, 0), (false, new.nodes.len())]);
+            let (mut idle, mut blocked) = (old.connect(), old.connect());
+            blocked.send("BLPOP jobs 0");
+            let mut events = cluster.try_connect(new.nodes[0], SENTINEL_PORT).unwrap();
+            events.call("SUBSCRIBE +switch-master");
+            old.tool().admin("demote");
+            assert!(idle.call("PING").starts_with('(') && blocked.reply().starts_with('('));
+            assert_eq!(old.offer(), (false, old.nodes.len()));
+            new.tool().admin("promote");
+            assert_eq!(new.offer(), (true, 0));
+            let event = events.reply();
+            assert!(new.nodes.iter().any(|id| event.contains(&host(*id))), "{event}");
+            new.call("INCR n");
+            old.catch_up(new);
+            new.wait_status(|status| status.gaps == 0);
+        }
+        let history = cluster.admin(&format!("history {}", directory("a").display()));
+        assert!(history.contains("switchover") && !history.contains("gap"), "{history}");
+
+        // The lost site returns, and must not be offered even before it is fenced.
+        cluster.kill_all(&east.nodes);
+        west.tool().admin("promote");
+        west.wait_status(|status| status.gaps == 1);
+        east.nodes.iter().for_each(|id| cluster.launch(*id));
+        for _ in 0..500 {
+            cluster.advance(ms(10));
+            let Ok(mut sentinel) = cluster.try_connect(1, SENTINEL_PORT) else { continue };
+            assert!(!sentinel.call("SENTINEL GET-MASTER-ADDR-BY-NAME mymaster").starts_with('['));
+        }
+        assert!(east.offer() == (false, 0) && !east.is_ready());
+    });
+}
+
+#[test]
+fn demotion_is_refused_while_the_store_is_down() {
+    Setup::new().nodes(1).with(ARCHIVE).with("partitions: 1").run(|cluster| {
+        let primary = Site::first(cluster);
+        primary.wait_status(|status| status.newest.is_some());
+        let mut client = primary.connect();
+        with_store(|store| store.is_down = true);
+        primary.tool().admin_fails("demote", "nothing was changed: the store is down");
+        assert_eq!(client.call("SET a 1"), "OK");
+        primary.tool().admin_fails("promote", "the primary cluster 'scenario' at node1:7001");
+    });
+}
+
+#[test]
+fn standby_is_promoted_although_the_last_segment_is_truncated() {
+    Setup::new().nodes(1).with(ARCHIVE).with("partitions: 1").run(|cluster| {
+        let (primary, standby) =
+            (Site::first(cluster), Site::start(cluster, &[4], &[STANDBY, "partitions: 1"]));
+        standby.catch_up(&primary);
+        cluster.kill(1);
+        let next = segment_name(fs::read_dir(directory("a/log/0000000")).unwrap().count() as u64);
+        fs::write(directory("a").join(next), "QRAR").unwrap();
+        assert!(standby.tool().admin("promote").contains("may be lost"));
+        standby.wait_status(|status| status.newest.is_some() && status.problem.is_none());
+        assert_eq!(standby.call("DEL mark"), "1");
     });
 }

@@ -5,6 +5,8 @@
 
 use super::Cluster;
 use crate::trace;
+use quorate_archive::role::{self, Command};
+use quorate_cluster::map::edit::MapEdit;
 use quorate_tools::admin;
 use quorate_transport::socket::blocking::WRITES_LEFT;
 use std::io::{Read, Seek};
@@ -12,6 +14,18 @@ use std::os::fd::{AsFd, AsRawFd};
 use std::process::ExitCode;
 
 impl Cluster {
+    /// Changes the role of the cluster with these nodes, without the checks of the tool. Returns
+    /// once all of them act on it.
+    pub fn request_role(&self, nodes: &[u16], command: Command) {
+        let next = role::request(self.map(nodes[0]).role, command).unwrap();
+        let edits = serde_json::json!([MapEdit::SetRole(next)]).to_string();
+        let reply = self.connect(nodes[0]).call_words(&["CLUSTER", "RECONFIGURE", &edits]);
+        assert!(!reply.starts_with('-'), "{reply}");
+        self.wait_for("the nodes have the role", super::TIMEOUT, || {
+            nodes.iter().all(|id| self.map(*id).role.epoch >= next.epoch).then_some(())
+        });
+    }
+
     /// Runs `quorate admin` with the shared `cluster.yaml` and arguments that are separated by
     /// spaces. Returns its output, as an error if the exit code is not 0.
     pub fn try_admin(&self, arguments: &str) -> Result<String, String> {

@@ -5,15 +5,16 @@
 //!
 //! The cluster also archives itself to a faulty store. At the end, every retained cut must be a
 //! state that the cluster had: its balances match its receipts, and it has every receipt that was
-//! acknowledged before any of them was sent.
+//! acknowledged before any of them was sent. In some runs a segment is then truncated. The archiver
+//! must find it, and every cut outside the period that it reports must still be such a state.
 
 use super::bank::check_total;
 use super::writes::Additions;
 use crate::client::{Checked, Client, Request, ensure, eventually, show, tick};
-use crate::object_store::{inspect, with_store};
+use crate::object_store::{directory, inspect, with_store};
 use crate::run::{Context, Violation};
 use futures::future::{try_join, try_join_all};
-use quorate_archive::archive::Archive;
+use quorate_archive::archive::{Archive, segment_name};
 use quorate_archive::error::ArchiveError;
 use quorate_archive::history::{History, Moment};
 use quorate_archive::replay::Contents;
@@ -67,6 +68,9 @@ pub async fn run(context: &Context) -> Checked {
         Ok(missing.is_empty().then_some(()).ok_or(format!("{missing:?} are missing")))
     })
     .await?;
+    if context.plan.yaml.contains("retention: 1h") && client.rng.one_in(3) {
+        truncate_segment(&mut context.rng()).await?;
+    }
     for cut in read_cuts(usize::MAX).await.map_err(unreadable)? {
         let found = check_cut(&cut, &transfers)?;
         receipts.borrow().check(&found, found.iter().copied().max().unwrap_or(0))?;
@@ -129,6 +133,27 @@ async fn download(client: &mut Client, reply: &Value) -> Checked<Option<Vec<(Vec
     Ok(Some(items))
 }
 
+/// Truncates a segment, and waits until the archive has recorded that and has a later cut.
+async fn truncate_segment(rng: &mut fastrand::Rng) -> Checked {
+    let archive = Archive::open(inspect("archive"), None).await.map_err(unreadable)?;
+    let last = archive.last_sequence().await.map_err(unreadable)?.unwrap();
+    let sequence = rng.u64(1..=last);
+    trace!("fault", "segment {sequence} is truncated");
+    std::fs::write(directory("archive").join(segment_name(sequence)), "QRAR").unwrap();
+    // A pass takes half a second for each segment, and may have just missed this one.
+    for _ in 0..60 + 2 * last {
+        tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+        let history = History::read(&archive).await;
+        let is_ended = |history: History<'_>| {
+            history.head().damage_at(sequence).is_some() && history.head().open_damage().is_none()
+        };
+        if history.is_ok_and(is_ended) {
+            return Ok(());
+        }
+    }
+    Err(Violation { property: "damage is reported", detail: segment_name(sequence) })
+}
+
 fn unreadable(error: ArchiveError) -> Violation {
     Violation { property: "intact archive", detail: error.to_string() }
 }
@@ -140,6 +165,9 @@ async fn read_cuts(count: usize) -> Result<Vec<BTreeMap<String, i64>>, ArchiveEr
     let (newest, mut cuts) = (history.newest().await?.manifest, Vec::new());
     let oldest = history.oldest().await?.mark.sequence;
     for sequence in (oldest..=newest.mark.sequence).rev().take(count) {
+        if history.head().damage_at(sequence).is_some() {
+            continue;
+        }
         let Some(moment) = Moment::of_cut(archive.manifest(sequence).await?) else { continue };
         // `restore --at` must find the cut. If the clock has gone back, several may have its time.
         assert_eq!(history.at(moment.time).await?.time, moment.time);

@@ -17,7 +17,7 @@ use crate::error::{ArchiveError, Result};
 use crate::source::{decode, encode};
 use crate::spool::{Extent, Spool};
 use futures::future::LocalBoxFuture;
-use quorate_base::archive::{ArchiveStatus, Promotion};
+use quorate_base::archive::ArchiveStatus;
 use quorate_base::ids::{Millis, PartitionId, TableIndex, TableSet};
 use quorate_base::rules::{Rule, enabled};
 use quorate_base::schema::Schema;
@@ -72,8 +72,6 @@ pub trait LocalCluster {
         &self,
         parts: Vec<(PartitionId, TxnPart)>,
     ) -> LocalBoxFuture<'_, (TxnResult, Vec<KeyState>)>;
-    /// Returns a checksum of the archive's URL.
-    fn location(&self) -> u32;
     /// Returns the MiB of keys that the cluster can hold.
     fn capacity(&self) -> u64;
     /// Returns the directory for large temporary files, unless it is `TMPDIR`.
@@ -110,7 +108,6 @@ impl StandbyCheckpoint {
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub(super) struct AppliedCut {
     pub archive: u64,
-    pub location: u32,
     pub timeline: u64,
     pub sequence: u64,
     pub time: Millis,
@@ -173,6 +170,7 @@ impl<'a> Committer<'a> {
             return Err(superseded());
         }
         committer.close().await?;
+        cluster.status().send_modify(|status| status.is_loading = committer.is_loading());
         Ok(committer)
     }
 
@@ -194,14 +192,10 @@ impl<'a> Committer<'a> {
         self.commit(StandbyCheckpoint { access: ClientAccess::Open, ..self.stored }, None).await
     }
 
-    /// Describes a promotion with the present state.
-    pub fn promotion(&self, is_lossless: bool) -> Promotion {
-        Promotion {
-            time: self.stored.cut.map(|cut| cut.time),
-            source: self.stored.cut.map(|cut| (cut.archive, cut.location)),
-            promoted_at: self.cluster.wall_clock(),
-            is_lossless,
-        }
+    /// Returns the archive's id and the time of the last applied cut, unless the data is the
+    /// cluster's own.
+    pub fn applied(&self) -> Option<(u64, Millis)> {
+        self.stored.cut.map(|cut| (cut.archive, cut.time))
     }
 
     /// Returns whether the cluster has only part of a state.
@@ -215,8 +209,8 @@ impl<'a> Committer<'a> {
         for table in TableIndex::all() {
             if !self.is_loading() && self.count_keys(table).await? > 0 {
                 return Err(ArchiveError::Usage(format!(
-                    "table {table} has keys: remove archive.standby, or delete all keys with \
-                     `admin demote --force`"
+                    "table {table} has keys: delete all keys with `admin demote --force`, or keep \
+                     them with `admin promote --force`"
                 )));
             }
         }
@@ -432,9 +426,9 @@ impl<'a> Committer<'a> {
 
     pub(super) fn report_applied(&self) {
         let applied = self.stored.cut.filter(|_| !self.is_loading()).map(|cut| cut.time);
-        self.cluster
-            .status()
-            .send_modify(|status| (status.applied, status.problem) = (applied, None));
+        self.cluster.status().send_modify(|status| {
+            (status.applied, status.is_loading, status.problem) = (applied, self.is_loading(), None)
+        });
     }
 
     /// Returns each partition's operations for its changes and a new checkpoint.

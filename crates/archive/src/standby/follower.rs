@@ -29,7 +29,7 @@ use quorate_partition::tail::LogRun;
 use quorate_store::tables::ClientAccess;
 use std::convert::Infallible;
 use std::time::Duration;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, sleep_until};
 
 /// The intervals between two requests for the next segment, and the time without one after which
 /// the longer interval applies.
@@ -106,11 +106,10 @@ impl<'a> Follower<'a> {
 
     /// Applies each cut once it is older than `delay`.
     pub async fn follow(&mut self, delay: Duration) -> Result<Infallible> {
-        let (cluster, delay) = (self.committer.cluster, delay.as_millis() as u64);
         let (mut next, mut listed, mut found) = (0, None::<Instant>, Instant::now());
+        let mut located = Instant::now();
         loop {
-            let now = cluster.wall_clock();
-            let due = if delay == 0 { Millis::LATEST } else { Millis(now.0.saturating_sub(delay)) };
+            let (now, due) = (self.committer.cluster.wall_clock(), self.due(delay));
             if self.cut.is_none() || listed.is_none_or(|at| at.elapsed() >= LIST_INTERVAL) {
                 self.catch_up(due).await?;
                 listed = Some(Instant::now());
@@ -122,6 +121,12 @@ impl<'a> Follower<'a> {
             };
             next = next.max(cut.sequence + 1);
             let segment = match self.archive.segment(next).await {
+                // In an unmounted directory, the next segment is missing for good.
+                Err(ArchiveError::Missing(_)) if located.elapsed() >= POLL_IDLE => {
+                    self.archive.check_location().await?;
+                    located = Instant::now();
+                    None
+                }
                 Err(ArchiveError::Missing(_)) => None,
                 segment => Some(segment?),
             };
@@ -131,17 +136,30 @@ impl<'a> Follower<'a> {
                     self.advance(segment).await?;
                     found = Instant::now();
                     listed.take_if(|_| time.0.saturating_add(BEHIND_MS) < due.min(now).0);
-                    self.report_current(Millis(time.0.saturating_add(delay)).min(now));
+                    let delayed = time.0.saturating_add(delay.as_millis() as u64);
+                    self.report_current(Millis(delayed).min(now));
                 }
                 Some((Some(time), _)) => {
-                    self.report_current(now);
-                    sleep(Duration::from_millis(time.0 - due.0).min(LIST_INTERVAL)).await;
+                    let until =
+                        Instant::now() + Duration::from_millis(time.0 - due.0).min(LIST_INTERVAL);
+                    while Instant::now() < until {
+                        self.report_current(self.committer.cluster.wall_clock());
+                        sleep_until(until.min(Instant::now() + POLL_IDLE)).await;
+                    }
                 }
                 None => {
                     self.report_current(now);
                     sleep(if found.elapsed() < IDLE_AFTER { POLL_BUSY } else { POLL_IDLE }).await;
                 }
             }
+        }
+    }
+
+    /// Returns the time of the latest state that a standby with this delay may have.
+    pub fn due(&self, delay: Duration) -> Millis {
+        match delay.as_millis() as u64 {
+            0 => Millis::LATEST,
+            delay => Millis(self.committer.cluster.wall_clock().0.saturating_sub(delay)),
         }
     }
 
@@ -152,10 +170,16 @@ impl<'a> Follower<'a> {
 
     /// Applies everything up to the newest cut that is not later than `due`, and returns that cut.
     pub async fn catch_up(&mut self, due: Millis) -> Result<Manifest> {
-        let last = self.archive.last_sequence().await?.ok_or_else(no_backup)?;
-        let (mut manifest, is_due) = (self.archive.manifest(last).await?, |manifest: &Manifest| {
-            manifest.newest.is_some_and(|(_, time)| time <= due)
-        });
+        let mut manifest = self.archive.head().await?.ok_or_else(no_backup)?;
+        let last = manifest.mark.sequence;
+        let is_due = |manifest: &Manifest| manifest.newest.is_some_and(|(_, time)| time <= due);
+        if self.cut.is_some_and(|applied| applied.sequence > last) {
+            return Err(ArchiveError::Usage(
+                "the archive has lost segments that the standby has applied: check that \
+                 archive.url is not an earlier copy"
+                    .into(),
+            ));
+        }
         let replaced_at = if manifest.writer.id == self.id {
             Some(last)
         } else {
@@ -175,6 +199,9 @@ impl<'a> Follower<'a> {
         }
         let segment = self.archive.segment(manifest.newest.ok_or_else(no_backup)?.0).await?;
         let cut = segment.manifest.clone();
+        let has_eventual = cut.writer.id != self.id && cut.has_eventual_tables();
+        let status = self.committer.cluster.status();
+        status.send_modify(|status| status.has_eventual_tables = has_eventual);
         // A demoted primary keeps its own data until a cut of its successor is due.
         let is_own = self.committer.stored.cut.is_none()
             && !self.committer.is_loading()
@@ -380,7 +407,6 @@ impl<'a> Follower<'a> {
         Some(AppliedCut {
             time: manifest.time()?,
             archive: self.archive.codec.id,
-            location: self.committer.cluster.location(),
             timeline: manifest.writer.timeline,
             sequence: manifest.mark.sequence,
 
@@ -537,7 +563,7 @@ fn needs_snapshots() -> ArchiveError {
 /// `forced_at` is the time of a forced promotion, which may be long before this call.
 ///
 /// # Errors
-/// Fails if the newest segment is lost, or if the cluster's role has changed.
+/// Fails if the location has lost the archive, or if the cluster's role has changed.
 pub async fn take_over(
     archive: &Archive,
     cluster: &dyn LocalCluster,
@@ -545,8 +571,7 @@ pub async fn take_over(
     may_be_replaced: impl Fn(&ArchiveWriter) -> bool,
 ) -> Result<ArchiveWriter> {
     loop {
-        let mut manifest =
-            archive.manifest(archive.last_sequence().await?.ok_or_else(no_backup)?).await?;
+        let mut manifest = archive.head().await?.ok_or_else(no_backup)?;
         if manifest.writer.id != id && !may_be_replaced(&manifest.writer) {
             return Ok(manifest.writer);
         }
@@ -554,7 +579,7 @@ pub async fn take_over(
         cluster.confirm_role().await?;
         manifest.take_over(id, forced_at.is_some());
         manifest.writer.promoted_at = forced_at.unwrap_or_else(|| cluster.wall_clock());
-        match archive.create(&archive.seal_segment(&manifest, Default::default())?).await {
+        match archive.create_checked(&archive.seal_segment(&manifest, Default::default())?).await {
             Err(ArchiveError::Exists(_)) => {}
             created => return created.map(|()| manifest.writer),
         }

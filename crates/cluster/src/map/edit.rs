@@ -213,10 +213,9 @@ fn apply_one(
         MapEdit::Pause(is_paused) => map.moves.is_paused = *is_paused,
         MapEdit::Cancel => cancel(map),
         MapEdit::SetRole(next)
-            if map.role == Some(*next)
-                || next.epoch.checked_sub(1) == Some(map.role.unwrap_or_default().epoch) =>
+            if map.role == *next || next.epoch.checked_sub(1) == Some(map.role.epoch) =>
         {
-            map.role = Some(*next)
+            map.role = *next
         }
         MapEdit::SetRole(_) => {
             return Err("the cluster's role has changed meanwhile: check `admin status`".into());

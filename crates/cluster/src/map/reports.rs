@@ -15,7 +15,7 @@ pub struct RepartitionReport {
     /// The partitions of which the node's replica has a snapshot.
     pub saved: Vec<PartitionId>,
     /// The sealed partitions that the node leads, and whose commits all participants
-    /// confirmed at least 10 s ago.
+    /// confirmed at least 10 s ago. None has entries that wait for the archive.
     pub finished: Vec<PartitionId>,
 }
 

@@ -58,7 +58,7 @@ pub struct Client {
     pub is_cluster_mode: bool,
     /// Whether `READONLY` is in effect, so that reads on the cluster port are not redirected.
     pub is_readonly: bool,
-    /// Whether the client may write although the setting `quorate-read-only` is on.
+    /// Whether the client may write although the cluster is migrating, or is being promoted.
     pub is_writable: bool,
     /// The options that `REPLCONF` has set for a later `SYNC`.
     pub sync: SyncOptions,

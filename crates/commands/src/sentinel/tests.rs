@@ -15,7 +15,14 @@ fn view(own: u16, available: &[u16]) -> SentinelView {
         hosts: HostSet::default(),
     };
     let nodes = (1..=3).map(node).collect();
-    SentinelView { name: "m".into(), own: NodeId(own), quorum: 2, nodes, leaders: Vec::new() }
+    SentinelView {
+        name: "m".into(),
+        offer: Offer::Master,
+        own: NodeId(own),
+        quorum: 2,
+        nodes,
+        leaders: Vec::new(),
+    }
 }
 
 fn client(address: &str) -> Client {

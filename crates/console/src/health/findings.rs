@@ -1,7 +1,9 @@
 //! Judges each range of keys by the reports of its replicas, and combines the results by table.
 
+use super::archive::ArchiveFinding;
 use crate::layout::{ReplicaPlace, ReplicationKind, TableLayout};
 use crate::status::{NodeCondition, NodeStatus, ReplicaStatus};
+use quorate_base::archive::ArchiveStatus;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,6 +21,8 @@ pub struct NodeObservation {
     pub unreachable: Vec<u16>,
     /// The node's replicas.
     pub replicas: Vec<ReplicaStatus>,
+    /// The node's report on the archive, if it is configured with one.
+    pub archive: Option<ArchiveStatus>,
 }
 
 impl NodeObservation {
@@ -30,17 +34,18 @@ impl NodeObservation {
             condition: status.condition(),
             unreachable: status.lost_peers(),
             replicas: status.replicas.clone(),
+            archive: status.archive.clone(),
         }
     }
 }
 
-/// The cluster's health in one word.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+/// The cluster's health in one word, from best to worst.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum HealthLevel {
     /// All nodes are up, and all replicas are up to date.
     Healthy,
-    /// All keys are served, but a node, a link or a replica has a problem.
+    /// All keys are served, but a node, a link, a replica or the archive has a problem.
     Degraded,
     /// Some keys cannot be served.
     Unavailable,
@@ -85,6 +90,7 @@ pub(super) struct Findings {
     pub(super) risks: BTreeMap<DataRisk, BTreeSet<u8>>,
     /// The number of nodes that may fail, by table.
     pub(super) may_fail: BTreeMap<u8, usize>,
+    pub(super) archive: Option<ArchiveFinding>,
 }
 
 /// The reports of all nodes, indexed.
@@ -94,6 +100,14 @@ pub(super) struct Observations<'a> {
 }
 
 impl Findings {
+    pub(super) fn archive_risk(&self) -> Option<&'static str> {
+        self.archive.as_ref()?.risk
+    }
+
+    pub(super) fn has_risks(&self) -> bool {
+        !self.risks.is_empty() || self.archive_risk().is_some()
+    }
+
     pub(super) fn add(
         &mut self,
         layout: &TableLayout,

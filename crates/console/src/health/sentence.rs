@@ -89,6 +89,7 @@ fn problems(seen: &Observations<'_>, findings: &Findings) -> String {
         let tables = scope("of", &findings.unavailable_tables, findings);
         parts.push(format!("{count} partition{plural}{tables} cannot be served"));
     }
+    parts.extend(findings.archive.as_ref().map(|archive| archive.problem.clone()));
     list(parts)
 }
 
@@ -105,7 +106,8 @@ fn data(layout: &[TableLayout], findings: &Findings) -> String {
             DataRisk::Diverged => format!("a failover may change some keys{of}"),
         }
     });
-    if !findings.risks.is_empty() {
+    if findings.has_risks() {
+        let risks = risks.chain(findings.archive_risk().map(Into::into));
         return format!("data is at risk, because {}", list(risks.collect()));
     }
     let tables = |is_selected: fn(&TableLayout) -> bool| -> BTreeSet<u8> {

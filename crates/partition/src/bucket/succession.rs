@@ -237,6 +237,8 @@ impl<M: StateMachine> Bucket<M> {
             let finished_since = self.succession.finished_since.get(&id);
             if finished_since.is_some_and(|since| now.mono.saturating_sub(*since) >= LINGER_MS)
                 && partition.is_led_here()
+                // The archive cannot restore the children without their parents' last entries.
+                && (partition.tail().bytes() == 0 || !enabled(Rule::ParentsAwaitTheArchive))
                 && (partition.is_idle() || !enabled(Rule::SealedPartitionsKeepOutcomes))
             {
                 report.finished.push(id);

@@ -7,9 +7,10 @@ use crate::output::{self, Failure};
 use clap::Args;
 use quorate_archive::archive::Archive;
 use quorate_archive::codec::ArchiveKey;
+use quorate_archive::damage::Damage;
 use quorate_archive::error::ArchiveError;
 use quorate_archive::history::{History, Moment};
-use quorate_archive::manifest::Gap;
+use quorate_archive::manifest::{Gap, Manifest};
 use quorate_archive::replay::{Contents, Image};
 use quorate_archive::store;
 use quorate_archive::verify::{Findings, verify};
@@ -147,15 +148,23 @@ pub(super) struct OpenArchive {
 }
 
 impl OpenArchive {
+    pub(super) fn id(&self) -> u64 {
+        self.archive.id()
+    }
+
     /// Prints the restorable range, and the newest `count` landmarks and gaps.
     pub(super) fn show_history(&self, count: usize) -> Result<(), Failure> {
         let (mut lines, mut entries) = (Vec::new(), Vec::new());
-        let (oldest, newest, loss) = self.run(async {
+        let (oldest, head, loss) = self.run(async {
             let history = History::read(&self.archive).await?;
             let loss = history
                 .visit_events(|manifest| {
-                    let gap = manifest.events.gap.map(|Gap { from, to, .. }| {
-                        format!("{:>8}  {}  until {}", "gap", time::format(from), time::format(to))
+                    let gap = manifest.events.gap.map(|Gap { from, to, is_switchover, .. }| {
+                        let (from, to) = (time::format(from), time::format(to));
+                        match is_switchover {
+                            true => format!("{:>8}  {from}  switchover, until {to}", "-"),
+                            false => format!("{:>8}  {from}  until {to}", "gap"),
+                        }
                     });
                     let landmarks = manifest.events.landmarks.iter().rev();
                     entries.extend(landmarks.clone().map(|(number, one)| {
@@ -175,23 +184,12 @@ impl OpenArchive {
                     }
                 })
                 .await?;
-            Ok((
-                history.oldest().await?.newest.unwrap_or_default().1,
-                history.newest().await?,
-                loss,
-            ))
+            Ok((history.oldest_time().await?, history.head().clone(), loss))
         })?;
         entries.truncate(count);
         entries.reverse();
         set_field("landmarks", entries);
-        set_field("oldest_ms", oldest.0);
-        set_field("newest_ms", newest.time.0);
-        let (cluster, without) = (&newest.manifest.cluster, describe_omitted(newest.tables));
-        show(&format!(
-            "cluster '{cluster}'{without} is restorable from {} to {}",
-            time::format(oldest),
-            time::format(newest.time)
-        ))?;
+        show_range(oldest, &head)?;
         if let Some(loss) = loss {
             show(&format!(
                 "{loss}, so some moments and landmarks are lost: run `admin verify-backup`"
@@ -279,6 +277,40 @@ impl OpenArchive {
             error.is_loss().then(|| self.check_objects().err()).flatten().unwrap_or(error.into())
         })
     }
+}
+
+/// Prints the restorable range, and the periods in it that lost objects have taken with them.
+fn show_range(mut oldest: Millis, head: &Manifest) -> Result<(), Failure> {
+    if let Some(Damage { from: None, end: Some((_, end)), .. }) = head.damage.first() {
+        oldest = oldest.max(*end);
+    }
+    let (cluster, newest) = (&head.cluster, head.last_restorable());
+    set_field("oldest_ms", newest.map(|_| oldest.0));
+    set_field("newest_ms", newest.map(|newest| newest.0));
+    let tables = head.chains.0.values().flat_map(|chain| chain.tables.iter()).collect();
+    // A new primary has no chains at first.
+    let without = if head.chains.0.is_empty() { String::new() } else { describe_omitted(tables) };
+    show(&match newest.map(time::format) {
+        Some(newest) => format!(
+            "cluster '{cluster}'{without} is restorable from {} to {newest}",
+            time::format(oldest)
+        ),
+        None => {
+            format!("cluster '{cluster}' has no restorable time until new snapshots are stored")
+        }
+    })?;
+    let mut periods = Vec::new();
+    for Damage { object, from, end, .. } in &head.damage {
+        let end = end.map(|(_, time)| time);
+        periods.push(json!({ "object": object, "after_ms": from, "before_ms": end }));
+        show(&format!(
+            "gap: {object} is missing or damaged, so the times between {} and {} cannot be restored",
+            from.map_or("the start".into(), time::format),
+            end.map_or("the next snapshots".into(), time::format)
+        ))?;
+    }
+    set_field("damage", periods);
+    Ok(())
 }
 
 /// The keys of one moment.

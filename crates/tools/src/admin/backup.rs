@@ -231,7 +231,7 @@ impl BackupWriter {
         if !runtime.block_on(archive.is_empty())? {
             return Err(format!("{url} is not empty: use a new location").into());
         }
-        runtime.block_on(archive.claim())?;
+        runtime.block_on(archive.claim(0))?;
         let tables =
             TableIndex::all().filter(|table| !skipped.contains(&u8::from(*table))).collect();
         Ok(BackupWriter { runtime, archive, tables, chains: Chains::default(), time: wall_clock() })

@@ -45,7 +45,6 @@ use clap::Args;
 use lag::Lag;
 use quorate_base::class::Durability;
 use quorate_base::ids::TABLES;
-use quorate_commands::settings::READ_ONLY;
 use quorate_config::duration::parse_duration;
 use quorate_resp::Value;
 use shard::ShardFollower;
@@ -56,7 +55,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
 use std::time::Duration;
 use stream::Commands;
-use target::{HOLD, Swap, Target};
+use target::{Swap, Target};
 use tokio::time::Instant;
 use topology::{Head, REQUEST_TIMEOUT, Topology};
 
@@ -191,6 +190,11 @@ pub(super) fn run(mut cluster: Cluster, options: &FollowOptions) -> Result<(), F
     show("the cut-over has ended the migration")
 }
 
+/// Ends a migration without a cut-over.
+pub(super) fn abandon(cluster: &Cluster, timeout: Duration) -> Result<(), Failure> {
+    Target::new(cluster, timeout).release()
+}
+
 /// Leaves the cluster to its clients if the follower has failed before its first load. Otherwise
 /// adds the state of the cluster to the error.
 fn give_up(cluster: &Cluster, (owner, shards): (u64, usize), reason: String) -> String {
@@ -203,8 +207,7 @@ fn give_up(cluster: &Cluster, (owner, shards): (u64, usize), reason: String) -> 
     }
     format!(
         "{reason}\nThe cluster stays read-only with expiry suspended, so that `follow` can resume. To \
-         abandon the migration, run CONFIG RESET {READ_ONLY}, and CLUSTER UNHOLD {HOLD} in one table \
-         of each storage class."
+         abandon the migration, run `admin promote`."
     )
 }
 

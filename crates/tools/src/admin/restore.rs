@@ -183,6 +183,11 @@ impl Verified {
         Ok(Verified { backup, plain, copies, needed, space, selected, targets, libraries, users })
     }
 
+    /// Fails unless the cluster's tables can hold the keys.
+    pub(super) fn check_tables(&self, cluster: &Cluster) -> Result<(), Failure> {
+        Ok(self.needed.check(&ClusterTables::of(cluster))?)
+    }
+
     /// Writes the selected keys to the cluster. A restore of all keys also writes the functions.
     pub(super) fn restore(&self, cluster: &Cluster, args: &RestoreArgs) -> Result<(), Failure> {
         let (Verified { backup, selected, .. }, timeout) = (self, args.timeout);

@@ -1,5 +1,6 @@
-//! `admin promote` and `admin demote`. Each stores the next role in the cluster map, and waits for
-//! the cluster to act on it. Running one again continues an interrupted change.
+//! `admin promote`, `admin demote` and `admin new-archive`. Each checks what it can, stores the next
+//! [role](quorate_archive::role) in the cluster map, and waits for the cluster to act on it. Running
+//! one again continues an interrupted change.
 
 use super::apply::{delete_keys, expect_success};
 use super::archive::{Location, MomentChoice};
@@ -8,15 +9,17 @@ use super::restore::{RestoreArgs, Verified, count_keys};
 use super::retry::RetryingClient;
 use super::selection::Selection;
 use super::tables::ClusterTables;
-use super::{Cluster, Node, call, show};
-use crate::output::{self, Failure, Reword};
+use super::{Cluster, Node, call, follow, show};
+use crate::output::{self, Failure, FailureKind, Reword};
 use clap::Args;
+use quorate_archive::role::{Command, FENCED, request};
 use quorate_archive::source::scope;
-use quorate_base::archive::{ClusterRole, RoleState};
-use quorate_base::ids::TableIndex;
+use quorate_base::archive::{ArchiveStatus, ClusterRole, RoleState};
+use quorate_base::ids::{Millis, TableIndex, TableSet};
 use quorate_cluster::map::edit::MapEdit;
-use quorate_config::Config;
 use quorate_config::duration::parse_duration;
+use quorate_config::{Config, host_and_port};
+use quorate_console::health::best_report;
 use quorate_logging::time;
 use quorate_resp::Value;
 use quorate_transport::socket::blocking;
@@ -24,14 +27,18 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::time::Instant;
 
+const NO_ARCHIVE: &str = "the cluster has no archive: set archive.url";
+
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
 const NODE_WAIT: Duration = Duration::from_secs(3);
 
-const FENCED: &str = "another cluster has been promoted: `admin demote --force` discards this \
-                      cluster's unarchived writes, and `admin promote --force` discards the new \
-                      primary's writes; `admin backup` can save either first";
+/// How long a primary may take to show that it can write its archive.
+const ARCHIVE_WAIT: Duration = Duration::from_secs(15);
+
+/// The number of addresses that a question names.
+const ADDRESSES_SHOWN: usize = 3;
 
 #[derive(Debug, Args)]
 pub(super) struct PromoteArgs {
@@ -70,30 +77,31 @@ pub(super) fn promote(
     file: Option<&Path>,
 ) -> Result<(), Failure> {
     let state = role(&cluster)?;
-    let next = match state.role {
-        _ if args.force => RoleState {
-            is_forced: true,
-            promotion: state
-                .promotion
-                .filter(|_| state.is_forced || state.role == ClusterRole::Restoring),
-            ..state.then(ClusterRole::Promoting)
-        },
-        ClusterRole::Standby => state.then(ClusterRole::Promoting),
-        ClusterRole::Demoting => state.then(ClusterRole::Resuming),
-        ClusterRole::Fenced => return Err(FENCED.into()),
-        ClusterRole::Primary => {
-            return Err("nothing was changed, because the cluster is not a standby: see `admin \
-                        status`"
-                .into());
-        }
-        ClusterRole::Promoting | ClusterRole::Resuming | ClusterRole::Restoring => state,
-    };
+    let next =
+        plan(&cluster, state, if args.force { Command::ForcePromotion } else { Command::Promote })?;
+    let site = describe(&cluster, state);
+    if state.role == ClusterRole::Migrating {
+        confirm(&format!("abandon the migration into {site}, and let clients write"))?;
+        follow::abandon(&cluster, args.timeout)?;
+        return show("the migration is abandoned: clients may write, and keys expire again");
+    }
+    let location = args.location(file);
+    if next.role == ClusterRole::Promoting && !args.force {
+        check_eventual_tables(&cluster, state, location.as_ref()).reword(|problem| {
+            format!(
+                "cannot restore the eventual tables: {problem}; nothing was changed, and --force \
+                 would go on without them"
+            )
+        })?;
+    }
     if next != state {
-        confirm(&format!(
-            "make cluster '{}' the primary; unless the old primary was demoted, its unarchived \
-             writes are lost",
-            cluster.name
-        ))?;
+        confirm(&match next.role {
+            ClusterRole::Resuming => format!("cancel the demotion of {site}"),
+            _ => format!(
+                "make {site} the primary; unless the old primary was demoted, its unarchived \
+                 writes are lost"
+            ),
+        })?;
     }
     set_role(&cluster, next)?;
     let mut state = wait(
@@ -110,16 +118,16 @@ pub(super) fn promote(
     )?;
     if state.role == ClusterRole::Restoring {
         // The new epoch disconnects any other run of this command.
-        state = RoleState { promotion: state.promotion, ..state.then(ClusterRole::Restoring) };
+        state = request(state, Command::Restart)?;
         set_role(&cluster, state)?;
         wait_for_nodes(&cluster, state);
-        restore_eventual_tables(&mut cluster, args, file, state).reword(|problem| {
+        restore_eventual_tables(&mut cluster, location, args.timeout, state).reword(|problem| {
             format!(
                 "cannot restore the eventual tables: {problem}; repeat the command, or pass \
                  --force to go on without them"
             )
         })?;
-        state = RoleState { promotion: state.promotion, ..state.then(ClusterRole::Primary) };
+        state = request(state, Command::Restored)?;
         set_role(&cluster, state)?;
     }
     wait_for_nodes(&cluster, state);
@@ -147,25 +155,36 @@ pub(super) fn promote(
 
 /// Runs `admin demote`.
 pub(super) fn demote(mut cluster: Cluster, args: &DemoteArgs) -> Result<(), Failure> {
-    let state = role(&cluster)?;
-    let next = match state.role {
-        _ if args.force => RoleState { is_forced: true, ..state.then(ClusterRole::Standby) },
-        ClusterRole::Standby => return show("the cluster is already a standby"),
-        _ if state.is_forced => {
-            return Err(
-                "a forced promotion has not reached the archive yet: see `admin status`".into()
-            );
-        }
-        ClusterRole::Primary | ClusterRole::Resuming => state.then(ClusterRole::Demoting),
-        ClusterRole::Promoting | ClusterRole::Restoring => state.then(ClusterRole::Standby),
-        ClusterRole::Demoting | ClusterRole::Fenced => state,
-    };
-    if next.role == ClusterRole::Demoting && next != state && !args.accept_loss {
-        check_unarchived(&cluster)?;
+    let command = if args.force { Command::ForceDemotion } else { Command::Demote };
+    let mut state = role(&cluster)?;
+    let mut next = plan(&cluster, state, command)?;
+    if next == state && state.role == ClusterRole::Standby {
+        return show("the cluster is already a standby");
     }
-    if args.force || args.accept_loss {
-        let keys = if args.force { "keys" } else { "unarchived tables" };
-        confirm(&format!("discard the {keys} of cluster '{}'", cluster.name))?;
+    if next != state && next.role == ClusterRole::Demoting {
+        archive_report(&cluster).ok_or(NO_ARCHIVE)?;
+        if !args.accept_loss {
+            check_unarchived(&cluster)?;
+        }
+        if state.role == ClusterRole::Primary {
+            set_role(&cluster, request(state, Command::Restart)?)?;
+            wait_for_archive(&mut cluster, state, ARCHIVE_WAIT.min(args.timeout)).reword(
+                |problem| format!("the archive does not work, so nothing was changed: {problem}"),
+            )?;
+            state = role(&cluster)?;
+            next = plan(&cluster, state, command)?;
+        }
+    }
+    let site = describe(&cluster, state);
+    if next != state {
+        confirm(&match next.role {
+            _ if args.force => format!("discard the keys of {site}, and make it a standby"),
+            ClusterRole::Standby => format!("cancel the promotion of {site}"),
+            _ if args.accept_loss => {
+                format!("stop all writes to {site}, and discard its unarchived tables")
+            }
+            _ => format!("stop all writes to {site}, and make it a standby"),
+        })?;
     }
     set_role(&cluster, next)?;
     match wait(&mut cluster, args.timeout, "`admin promote` cancels the demotion")?.role {
@@ -180,6 +199,78 @@ pub(super) fn demote(mut cluster: Cluster, args: &DemoteArgs) -> Result<(), Fail
         }
         ClusterRole::Fenced => Err(FENCED.into()),
         _ => Err("another command has cancelled the demotion".into()),
+    }
+}
+
+/// Runs `admin new-archive`.
+pub(super) fn new_archive(mut cluster: Cluster, timeout: Duration) -> Result<(), Failure> {
+    archive_report(&cluster).ok_or(NO_ARCHIVE)?;
+    let state = role(&cluster)?;
+    let next = plan(&cluster, state, Command::NewArchive)?;
+    confirm(&format!(
+        "let {} begin a new archive if archive.url is empty; that archive has no earlier moments, \
+         and the standbys of the old one stop following",
+        describe(&cluster, state)
+    ))?;
+    set_role(&cluster, next)?;
+    wait_for_archive(&mut cluster, state, timeout).reword(|problem| {
+        format!("nothing is restorable yet; the cluster keeps trying: {problem}")
+    })?;
+    show(match role(&cluster)?.archive == state.archive {
+        true => "the location has the cluster's archive, which it continues",
+        false => "the new archive is restorable; run `admin demote --force` on each standby",
+    })
+}
+
+/// Makes a primary reject or accept the writes of clients other than `admin follow`.
+pub(super) fn set_migrating(cluster: &Cluster, is_migrating: bool) -> Result<(), Failure> {
+    let mut state = role(cluster)?;
+    if is_migrating != (state.role == ClusterRole::Migrating) {
+        state = request(state, if is_migrating { Command::Migrate } else { Command::Promote })?;
+        set_role(cluster, state)?;
+    }
+    wait_for_nodes(cluster, state);
+    Ok(())
+}
+
+/// Returns the state that a command leads to.
+fn plan(cluster: &Cluster, state: RoleState, command: Command) -> Result<RoleState, Failure> {
+    request(state, command).map_err(|problem| {
+        format!("nothing was changed in {}: {problem}", describe(cluster, state)).into()
+    })
+}
+
+/// Names a cluster by its role and its addresses, because both sites have the same name.
+fn describe(cluster: &Cluster, state: RoleState) -> String {
+    let nodes = cluster.nodes.iter().filter(|node| node.status.is_some()).take(ADDRESSES_SHOWN);
+    let addresses = Vec::from_iter(nodes.map(|node| host_and_port(&node.host, node.client)));
+    format!("the {} cluster '{}' at {}", state.role, cluster.name, addresses.join(", "))
+}
+
+/// Returns the cluster's report on its archive, if it has one.
+pub(super) fn archive_report(cluster: &Cluster) -> Option<&ArchiveStatus> {
+    best_report(cluster.statuses().filter_map(|status| status.own.archive.as_ref()))
+}
+
+/// Waits until a role after `before` has stored a restorable cut. An older report would not do,
+/// because an idle cluster notices an outage of its store only after seconds.
+fn wait_for_archive(
+    cluster: &mut Cluster,
+    before: RoleState,
+    limit: Duration,
+) -> Result<(), Failure> {
+    let begun = Instant::now();
+    loop {
+        cluster.refresh_statuses();
+        let report = archive_report(cluster).filter(|report| report.epoch > before.epoch);
+        let problem = report.and_then(|report| report.problem.as_deref());
+        if problem.is_none() && report.is_some_and(|report| report.newest.is_some()) {
+            return Ok(());
+        }
+        if begun.elapsed() >= limit {
+            return Err(problem.unwrap_or("the store has not responded").into());
+        }
+        blocking::sleep(POLL_INTERVAL);
     }
 }
 
@@ -230,8 +321,8 @@ fn wait_for_nodes(cluster: &Cluster, state: RoleState) {
     }
 }
 
-fn role(cluster: &Cluster) -> Result<RoleState, Failure> {
-    Ok(cluster.edit(&[], true)?.role.unwrap_or_default())
+pub(super) fn role(cluster: &Cluster) -> Result<RoleState, Failure> {
+    Ok(cluster.edit(&[], true)?.role)
 }
 
 fn set_role(cluster: &Cluster, next: RoleState) -> Result<(), Failure> {
@@ -265,36 +356,63 @@ fn wait(cluster: &mut Cluster, timeout: Duration, advice: &str) -> Result<RoleSt
     .into())
 }
 
+impl PromoteArgs {
+    /// Returns the archive that the options or the configuration file name.
+    fn location(&self, file: Option<&Path>) -> Option<Location> {
+        let configured = || {
+            let archive = Config::load(file?).ok()?.archive?;
+            Some(Location { url: archive.url, key_file: archive.key_file })
+        };
+        let given = self.archive.clone();
+        given.map(|url| Location { url, key_file: self.key_file.clone() }).or_else(configured)
+    }
+}
+
+/// Reads the eventual tables once before the takeover, so that a wrong option stops no primary.
+fn check_eventual_tables(
+    cluster: &Cluster,
+    state: RoleState,
+    location: Option<&Location>,
+) -> Result<(), Failure> {
+    let tables = ClusterTables::of(cluster);
+    if TableIndex::all().any(|table| tables.is_eventual(table))
+        || archive_report(cluster).is_some_and(|report| report.has_eventual_tables)
+    {
+        read_eventual_tables(cluster, state, location)?;
+    }
+    Ok(())
+}
+
+/// Returns the newest state of the archive's eventual tables, with its time and the tables.
+fn read_eventual_tables(
+    cluster: &Cluster,
+    state: RoleState,
+    location: Option<&Location>,
+) -> Result<(Verified, Millis, TableSet), Failure> {
+    let needed = || FailureKind::Usage.with("pass --archive with any --key-file, or --config");
+    let location = location.ok_or_else(needed)?;
+    let archive = location.open()?;
+    if state.archive.is_some_and(|id| id != archive.id()) {
+        return Err(format!("{} is not the archive that the cluster follows", location.url).into());
+    }
+    let (time, tables) = archive.eventual_tables()?;
+    let rebuilt = archive.rebuild(&MomentChoice::default(), |_| tables)?;
+    let backup = Verified::new(rebuilt, &Selection::of(tables))?;
+    backup.check_tables(cluster)?;
+    Ok((backup, time, tables))
+}
+
 /// Replaces the eventual tables with their state at the promotion.
 fn restore_eventual_tables(
     cluster: &mut Cluster,
-    args: &PromoteArgs,
-    file: Option<&Path>,
+    location: Option<Location>,
+    timeout: Duration,
     state: RoleState,
 ) -> Result<(), Failure> {
-    let configured = || {
-        Config::load(file?)
-            .ok()?
-            .archive
-            .map(|archive| Location { url: archive.url, key_file: archive.key_file })
-    };
-    let location = args
-        .archive
-        .clone()
-        .map(|url| Location { url, key_file: args.key_file.clone() })
-        .or_else(configured)
-        .ok_or("--archive is needed")?;
-    let archive = location.open()?;
-    let (time, tables) = archive.eventual_tables()?;
-    if Some(time) != state.promotion.and_then(|promotion| promotion.time) {
-        return Err(
-            format!("{} is not the archive that the cluster has followed", location.url).into()
-        );
-    }
-    let backup = Verified::new(
-        archive.rebuild(&MomentChoice::default(), |_| tables)?,
-        &Selection::of(tables),
-    )?;
+    let (backup, time, tables) = read_eventual_tables(cluster, state, location.as_ref())?;
+    let is_current = Some(time) == state.promotion.and_then(|promotion| promotion.time);
+    let location =
+        location.filter(|_| is_current).ok_or("the location has an earlier copy of the archive")?;
     // A node closes writable connections when the epoch ends, and the dry run then rejects new
     // ones.
     let (edits, mut link) =
@@ -307,5 +425,5 @@ fn restore_eventual_tables(
     }
     // A former primary still has the keys of that time.
     tables.iter().try_for_each(|table| delete_keys(&mut link, table))?;
-    backup.restore(cluster, &RestoreArgs::of_tables(location, tables, args.timeout))
+    backup.restore(cluster, &RestoreArgs::of_tables(location, tables, timeout))
 }

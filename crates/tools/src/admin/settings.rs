@@ -4,7 +4,6 @@
 use super::retry::RetryingClient;
 use super::unexpected_reply;
 use crate::output::{self, Failure};
-use quorate_commands::settings::READ_ONLY;
 use quorate_resp::Value;
 use std::collections::BTreeMap;
 
@@ -14,16 +13,13 @@ pub(super) type Overrides = BTreeMap<String, String>;
 /// Returns the cluster's overrides. If the cluster refuses to list them, for example to a user
 /// without that permission, prints a warning and returns none.
 pub(super) fn dump(client: &mut RetryingClient<'_>) -> Result<Overrides, Failure> {
-    let mut overrides = match client.call(&["CONFIG", "OVERRIDES"])? {
+    Ok(match client.call(&["CONFIG", "OVERRIDES"])? {
         Value::Error(error) => {
             output::eprint_line(&format!("the backup omits the settings: {error}"));
             Overrides::new()
         }
         reply => parse(&reply)?,
-    };
-    // This setting belongs to a migration, and would reject the writes of a restore.
-    overrides.remove(READ_ONLY);
-    Ok(overrides)
+    })
 }
 
 /// Parses the reply to `CONFIG OVERRIDES`.

@@ -2,6 +2,7 @@
 //! partitions that have a problem.
 
 use super::progress::human_bytes;
+use super::roles::archive_report;
 use super::{Cluster, Node, set_field, show};
 use crate::output::{Failure, FailureKind};
 use indicatif::HumanCount;
@@ -45,38 +46,37 @@ pub(super) fn status(mut cluster: Cluster, lists_all: bool) -> Result<(), Failur
         cluster.refresh_statuses();
         health = judge(&cluster.nodes)?;
     }
-    let role = cluster.statuses().find_map(|status| Some(status.own.archive.as_ref()?.role));
+    let role = cluster.map().map(|map| map.role.role);
     let nodes = cluster.nodes.iter().map(|node| json!({ "id": node.id, "status": node.status }));
     set_field("nodes", Vec::from_iter(nodes));
     set_field("cluster", &cluster.name);
     set_field("health", &health);
-    if role.is_some_and(|role| role != ClusterRole::Primary) {
-        show("This cluster is not the primary, and rejects writes: see the last line.")?;
+    set_field("role", role);
+    match role {
+        None | Some(ClusterRole::Primary) => {}
+        Some(ClusterRole::Migrating) => {
+            show("This cluster rejects writes until `admin cutover` ends its migration.")?;
+        }
+        _ => show("This cluster is not the primary, and rejects writes: see the last line.")?,
     }
     show(&describe(&cluster, &health, lists_all))?;
     describe_archive(&cluster).map_or(Ok(()), |line| show(&line))?;
-    let problem = match health.level {
-        _ if role == Some(ClusterRole::Fenced) => {
-            "the cluster is fenced, and may have the only copy of its last writes"
-        }
-        HealthLevel::Healthy => return Ok(()),
-        _ => "the cluster is not healthy",
-    };
-    Err(FailureKind::Degraded.with(problem))
+    match health.level {
+        HealthLevel::Healthy => Ok(()),
+        _ => Err(FailureKind::Degraded.with("the cluster is not healthy")),
+    }
 }
 
-/// Returns a line about the archive, if the cluster has one. A lagging archive does not make a
-/// restart unsafe, so it does not affect the health.
+/// Returns a line about the archive, if the cluster has one.
 pub(super) fn describe_archive(cluster: &Cluster) -> Option<String> {
-    let reports = cluster.statuses().filter_map(|status| status.own.archive.clone());
-    let ArchiveStatus { is_active, newest, gaps, problem, role, applied } =
-        reports.max_by_key(|one| (one.is_active, one.newest))?;
+    let ArchiveStatus { is_active, newest, gaps, problem, role, applied, .. } =
+        archive_report(cluster)?.clone();
     let at = |text, time| format!("{text} {}", quorate_logging::time::format(time));
     let mut parts = Vec::new();
-    if role == ClusterRole::Primary {
+    if role.is_primary() {
         parts.extend(newest.map(|time| at("restorable up to", time)));
     } else {
-        parts.push(format!("{role:?}, rejects writes").to_lowercase());
+        parts.push(format!("{role}, rejects writes"));
         parts.extend(applied.map(|time| at("has the primary's state of", time)));
         parts.extend(
             (role == ClusterRole::Standby)
@@ -141,10 +141,12 @@ fn describe(cluster: &Cluster, health: &ClusterHealth, lists_all: bool) -> Strin
         sections.push(text);
     }
     let holds = leaders.values().flat_map(|leader| &leader.holds);
+    let is_migrating = map.is_some_and(|map| map.role.role == ClusterRole::Migrating);
     for name in holds.collect::<BTreeSet<_>>() {
+        let unhold = format!("send CLUSTER UNHOLD {name}");
+        let remedy = if is_migrating { "run `admin promote`" } else { &unhold };
         sections.push(format!(
-            "hold '{name}' suspends expiry and eviction; if its migration was abandoned, send \
-             CLUSTER UNHOLD {name}"
+            "hold '{name}' suspends expiry and eviction; if its migration was abandoned, {remedy}"
         ));
     }
     sections.join("\n\n")

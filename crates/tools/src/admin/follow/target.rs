@@ -6,10 +6,10 @@ use super::checkpoint::Checkpoint;
 use super::stream::Commands;
 use crate::admin::retry::{Request, RetryingClient, is_transient};
 use crate::admin::tables::first_tables;
-use crate::admin::{Cluster, unexpected_reply};
-use crate::output::{Failure, Reword};
+use crate::admin::{Cluster, roles, unexpected_reply};
+use crate::output::{self, Failure, Reword};
+use quorate_base::archive::ClusterRole;
 use quorate_commands::checkpoint::STALE;
-use quorate_commands::settings::READ_ONLY;
 use quorate_resp::{Limits, Value};
 use std::time::Duration;
 
@@ -173,7 +173,35 @@ impl<'a> Target<'a> {
 
     /// Makes all nodes reject the writes of other clients.
     pub(super) fn reject_writes(&mut self) -> Result<(), Failure> {
-        self.call(0, &["CONFIG", "SET", READ_ONLY, "yes"]).map(drop)
+        if self.with_role(|cluster| roles::set_migrating(cluster, true))?.is_none() {
+            output::eprint_line(
+                "warning: a cluster without a durable table cannot be made read-only: keep its \
+                 clients from writing until the cut-over",
+            );
+        }
+        Ok(())
+    }
+
+    /// Reads or changes the cluster's role, with retries. Returns `None` if the cluster has no
+    /// durable table, and therefore stores no role.
+    fn with_role<T>(
+        &mut self,
+        access: impl Fn(&Cluster) -> Result<T, Failure>,
+    ) -> Result<Option<T>, Failure> {
+        let schema = self.cluster.required_map()?.schema;
+        if !schema.stored_ids().filter_map(|id| schema.class_of(id)).any(|class| class.is_logged())
+        {
+            return Ok(None);
+        }
+        loop {
+            match access(self.cluster) {
+                Ok(result) => {
+                    self.client.record_progress();
+                    return Ok(Some(result));
+                }
+                Err(failure) => self.client.back_off(failure)?,
+            }
+        }
     }
 
     /// Suspends expiry and eviction in all strong tables.
@@ -184,7 +212,7 @@ impl<'a> Target<'a> {
     /// Leaves the cluster to its clients: resumes expiry and eviction, and allows writes.
     pub(super) fn release(&mut self) -> Result<(), Failure> {
         self.set_hold("UNHOLD")?;
-        self.call(0, &["CONFIG", "RESET", READ_ONLY]).map(drop)
+        self.with_role(|cluster| roles::set_migrating(cluster, false)).map(drop)
     }
 
     fn set_hold(&mut self, verb: &str) -> Result<(), Failure> {
@@ -205,14 +233,12 @@ impl<'a> Target<'a> {
                 .into());
             }
         }
-        match self.call(0, &["CONFIG", "GET", READ_ONLY])? {
-            Value::Array(pair) if pair.contains(&Value::Bulk("yes".into())) => Ok(()),
-            _ => Err(format!(
-                "the setting {READ_ONLY} was turned off, so clients may have written: start again \
-                 with `follow --force`"
-            )
-            .into()),
+        if self.with_role(roles::role)?.is_some_and(|state| state.role != ClusterRole::Migrating) {
+            return Err("the migration was abandoned, so clients may have written: start again \
+                        with `follow --force`"
+                .into());
         }
+        Ok(())
     }
 }
 

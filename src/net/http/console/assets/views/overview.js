@@ -215,7 +215,7 @@ function archiveCard({ nodes }) {
   const archive = nodes.find((node) => node.status?.archive)?.status.archive;
   if (!archive) return null;
   const { newest, gaps, problem, role, applied } = archive;
-  if (role !== "primary") {
+  if (role !== "primary" && role !== "migrating") {
     return card(
       { title: "Archive" },
       h(

@@ -1,0 +1,99 @@
+use super::*;
+use crate::manifest::Manifest;
+use quorate_base::archive::ClusterRole;
+use quorate_base::ids::Millis;
+
+const OWN: Identity = Identity { id: 1, hash_seed: 5 };
+
+fn state(role: ClusterRole, archive: Option<u64>) -> RoleState {
+    RoleState { role, epoch: 3, archive, ..RoleState::default() }
+}
+
+fn opened(remains: Option<Remainder>) -> Outcome {
+    Outcome::Opened { promotion: Promotion::default(), archive: None, remains }
+}
+
+/// Returns a location with the archive 7, which the cluster `writer` writes.
+fn location(writer: u64) -> Found {
+    let head = Some(Manifest::first("shop", OWN.hash_seed, writer));
+    Found { id: Some(7), creator: Some(writer), head, is_established: true }
+}
+
+#[test]
+fn switchover_and_back_keeps_the_archive() {
+    let mut now = state(Primary, Some(7));
+    let mut duties = Vec::new();
+    for (command, outcome) in
+        [(Command::Demote, Outcome::Demoted), (Command::Promote, opened(None))]
+    {
+        now = request(now, command).unwrap();
+        assert_eq!(request(now, command), Ok(now), "a repeated command changes nothing");
+        duties.push(duty(now));
+        now = after(now, outcome);
+        duties.push(duty(now));
+    }
+    assert_eq!(duties, [Duty::Demote, Duty::Follow, Duty::Promote, Duty::Archive]);
+    assert_eq!((now.epoch, now.archive), (7, Some(7)));
+}
+
+/// Tries every command in every state.
+#[test]
+fn only_an_explicit_command_forgets_the_archive_or_leaves_a_fence() {
+    use Command::*;
+    let roles = [Primary, Migrating, Demoting, Resuming, Fenced, Standby, Promoting, Restoring];
+    let commands =
+        [Promote, ForcePromotion, Demote, ForceDemotion, NewArchive, Restart, Restored, Migrate];
+    for (role, is_forced) in roles.into_iter().flat_map(|role| [(role, false), (role, true)]) {
+        let before = RoleState { is_forced, ..state(role, Some(7)) };
+        for command in commands {
+            let Ok(next) = request(before, command) else { continue };
+            let case = format!("{command:?} leads from {before:?} to {next:?}");
+            assert!(next == before || next.epoch == before.epoch + 1, "{case}");
+            assert_eq!(next.archive.is_none(), matches!(command, NewArchive | ForceDemotion));
+            let is_explicit = matches!(command, ForcePromotion | ForceDemotion);
+            assert!(role != Fenced || next.role == Fenced || is_explicit, "{case}");
+            // The partitions of any other role may be closed, and only a duty opens them.
+            let is_open = matches!(role, Primary | Migrating | Restoring);
+            assert!(is_open || !next.role.is_primary(), "{case}");
+        }
+    }
+}
+
+#[test]
+fn forced_promotion_takes_over_later_unless_a_later_one_has() {
+    let promotion = Promotion { promoted_at: Millis(20), ..Promotion::default() };
+    let forced = request(state(Standby, Some(7)), Command::ForcePromotion).unwrap();
+    let remains = Some(Remainder::TakeOver);
+    let late = after(forced, Outcome::Opened { promotion, archive: None, remains });
+    assert_eq!((late.role, duty(late)), (Primary, Duty::TakeOver));
+    assert!(request(late, Command::Demote).is_err());
+    let writer = |ms| ArchiveWriter { promoted_at: Millis(ms), ..ArchiveWriter::default() };
+    assert_eq!([10, 30].map(|ms| may_replace(late, &writer(ms))), [true, false]);
+    assert!(!may_replace(state(Resuming, Some(7)), &writer(0)));
+    assert_eq!(duty(after(late, Outcome::TookOver)), Duty::Archive);
+}
+
+#[test]
+fn cluster_with_an_archive_accepts_no_other_location() {
+    let others = [
+        Found::default(),
+        Found { id: Some(8), ..location(1) },
+        Found { head: None, ..location(1) },
+        Found { creator: None, is_established: false, ..location(1) },
+    ];
+    for role in [Primary, Demoting, Standby, Promoting] {
+        assert_eq!(check_location(state(role, Some(7)), OWN, &location(1)), Ok(()));
+        for found in &others {
+            assert_eq!(check_location(state(role, Some(7)), OWN, found), Err(moved()), "{found:?}");
+        }
+    }
+}
+
+#[test]
+fn only_a_primary_begins_an_archive_and_only_in_an_empty_location() {
+    let accepts = |role, found| check_location(state(role, None), OWN, &found).is_ok();
+    assert!(accepts(Primary, Found::default()) && !accepts(Standby, Found::default()));
+    assert!(accepts(Standby, location(2)) && !accepts(Primary, location(2)));
+    assert!(!accepts(Primary, Found { head: None, ..location(2) }));
+    assert!(!accepts(Standby, location(0)));
+}
