@@ -7,7 +7,7 @@ use std::cell::Cell;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 /// The live bytes by node id. Index 0 is for the simulator and the clients.
-static LIVE: [AtomicUsize; 11] = [const { AtomicUsize::new(0) }; 11];
+static LIVE: [AtomicUsize; 24] = [const { AtomicUsize::new(0) }; 24];
 
 thread_local! {
     static OWNER: Cell<u8> = const { Cell::new(0) };

@@ -43,7 +43,7 @@ thread_local! {
     pub static EXPECTS_REPLAY_FAULTS: Cell<bool> = const { Cell::new(false) };
     static IS_ON: Cell<bool> = const { Cell::new(false) };
     static LEVEL: Cell<LevelFilter> = const { Cell::new(LevelFilter::Off) };
-    static LINK_RETURNED: [Cell<Duration>; 11] = const { [const { Cell::new(Duration::ZERO) }; 11] };
+    static LINK_RETURNED: [Cell<Duration>; 24] = const { [const { Cell::new(Duration::ZERO) }; 24] };
     /// Whether a scenario has made the replicas differ on purpose.
     pub static EXPECTS_DIVERGENCE: Cell<bool> = const { Cell::new(false) };
     static NOW: Cell<Duration> = const { Cell::new(Duration::ZERO) };

@@ -134,12 +134,11 @@ impl Archive {
         if !is_identified && let Some(last) = archive.last_sequence().await? {
             is_identified = archive.identify(&segment_name(last)).await?.is_some();
         }
-        let head = archive.head().await?;
+        let head = archive.unchecked_head().await?;
         let is_established = match (creator, &head) {
-            (None, Some(Manifest { oldest, mark, .. })) if *oldest < mark.sequence => {
-                archive.first_readable(*oldest..=*oldest).await?.0.is_some()
-            }
-            _ => creator.is_some(),
+            (Some(_), _) => archive.check_location().await.map(|()| true)?,
+            (None, Some(head)) => archive.has_history(head).await?,
+            (None, None) => false,
         };
         let id = is_identified.then(|| archive.id());
         Ok((archive, Found { id, creator, head, is_established }))
@@ -161,7 +160,19 @@ impl Archive {
 
     /// Returns the newest manifest, which names the cluster that may write. If the newest segments
     /// are damaged, returns the manifest that stands in for them.
-    pub(crate) async fn head(&self) -> Result<Option<Manifest>> {
+    pub async fn head(&self) -> Result<Option<Manifest>> {
+        // An old stray could name an earlier writer, and so fence the present one.
+        self.check_location().await?;
+        let head = self.unchecked_head().await?;
+        self.check_location().await.map(|()| head)
+    }
+
+    /// Returns whether the oldest retained segment exists, which a stray's never does.
+    async fn has_history(&self, Manifest { oldest, mark, .. }: &Manifest) -> Result<bool> {
+        Ok(*oldest < mark.sequence && self.first_readable(*oldest..=*oldest).await?.0.is_some())
+    }
+
+    async fn unchecked_head(&self) -> Result<Option<Manifest>> {
         let Some(last) = self.last_sequence().await? else { return Ok(None) };
         let (head, loss) = self.first_readable((0..=last).rev()).await?;
         let mut head = head.ok_or_else(|| loss.unwrap_or_else(no_backup))?;
@@ -185,11 +196,19 @@ impl Archive {
     }
 
     /// Claims the location of an archive again, because the mark is missing or damaged.
-    pub async fn reclaim(&self, creator: u64) -> Result<()> {
+    pub async fn reclaim(&self, creator: u64, found: &Found) -> Result<()> {
         if let Err(ArchiveError::Damaged(..)) = self.read(OWNER).await {
             self.store.delete(&[OWNER.into()]).await?;
         }
-        self.claim(creator).await
+        self.claim(creator).await?;
+        // The mount may have gone meanwhile, and the mark would then vouch for the mount point.
+        if let Some(head) = found.head.as_ref().filter(|_| found.is_established)
+            && !self.has_history(head).await?
+        {
+            self.store.delete(&[OWNER.into()]).await?;
+            return Err(moved());
+        }
+        Ok(())
     }
 
     /// Fails unless the store refuses to overwrite an object.

@@ -269,7 +269,8 @@ impl Performer<'_> {
         let (archive, found) = Archive::resume(store, codec).await?;
         role::check_location(self.state, self.own, &found)?;
         if is_writer && found.creator.is_none() && found.head.is_some() {
-            archive.reclaim(self.own.id).await?;
+            archive.reclaim(self.own.id, &found).await?;
+            return archive.head().await.map(|head| (archive, head));
         }
         Ok((archive, found.head))
     }

@@ -35,13 +35,14 @@ pub async fn run(context: &Context) -> Checked {
     let sites = [Vec::from_iter(1..=context.plan.shape.nodes), standby.nodes.clone()];
     let (history, all) = (RefCell::new(History::default()), sites.concat());
     let clients = (0..3).map(async |_| {
-        let mut rng = context.rng();
+        let (mut rng, mut node) = (context.rng(), 1);
         while context.is_running() {
             sleep(Duration::from_millis(rng.u64(..300))).await;
-            let node = pick(&mut rng, &all);
-            match rng.u8(..3) {
-                0 => drop(read(node, &history).await?),
-                _ => write(node, &history).await,
+            // A client mostly stays with a node that accepts its writes, and so meets its demotion.
+            if rng.u8(..3) == 0 {
+                read(pick(&mut rng, &all), &history).await?;
+            } else if !write(node, &history).await || rng.u8(..10) == 0 {
+                node = pick(&mut rng, &all);
             }
         }
         Ok(())
@@ -85,7 +86,8 @@ async fn call(node: u16, lines: &[&str]) -> Option<Value> {
     reply
 }
 
-async fn write(node: u16, history: &RefCell<History>) {
+/// Appends to both lists. Returns whether the node has acknowledged that.
+async fn write(node: u16, history: &RefCell<History>) -> bool {
     let id = tick();
     history.borrow_mut().appended.begin(id);
     let lines = ["MULTI", &format!("RPUSH a {id}"), &format!("RPUSH b {id}"), "EXEC"];
@@ -100,7 +102,9 @@ async fn write(node: u16, history: &RefCell<History>) {
         }
         _ => Outcome::Unknown,
     };
-    history.borrow_mut().appended.finish(id, &Call { outcome, called: id, returned: tick() });
+    let call = Call { outcome, called: id, returned: tick() };
+    history.borrow_mut().appended.finish(id, &call);
+    call.reply().is_some()
 }
 
 /// Reads and checks the lists. Returns `None` if the node cannot serve them.
