@@ -7,6 +7,7 @@ Run pytest with -s to see how long each client takes to resume.
 import collections
 import contextlib
 import json
+import re
 import signal
 import time
 
@@ -55,7 +56,7 @@ def test_applications_follow_a_switchover_a_switch_back_and_a_lost_site(tmp_path
 
         resume("the start", float("inf"))
         for old, new in (east, west), (west, east):
-            assert {port for _, port in sentinel.discover_slaves("mymaster")} == set(new.client_ports)
+            assert {port for _, port in sentinel.discover_slaves("mymaster-standby")} == set(new.client_ports)
             admin(old, "demote")
             admin(new, "promote")
             resume("a switchover", PLANNED_SECONDS_MAX)
@@ -64,7 +65,10 @@ def test_applications_follow_a_switchover_a_switch_back_and_a_lost_site(tmp_path
         run_all_jobs()
         runs = collections.Counter(note.job for note in journal["ran"])
         assert [job for job, count in runs.items() if count > 1] == []
-        assert [note.text for note in journal["error"] if "READONLY" in note.text] == []
+        for app in apps:
+            # These would show a write to the old site, or a read from the standby.
+            wrong = re.compile("READONLY|LOADING|AssertionError")
+            assert [note.text for note in trial.journal(app)["error"] if wrong.search(note.text)] == [], app
 
         try:
             for process in east.processes.values():
@@ -80,4 +84,4 @@ def test_applications_follow_a_switchover_a_switch_back_and_a_lost_site(tmp_path
 
 def replica_has_write_of(sentinel, primary):
     with contextlib.suppress(redis.BusyLoadingError):
-        return int(sentinel.slave_for("mymaster").get("site") or 0) == primary.client_ports[0]
+        return int(sentinel.slave_for("mymaster-standby").get("site") or 0) == primary.client_ports[0]

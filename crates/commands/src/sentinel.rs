@@ -33,9 +33,12 @@
 //! # Two sites
 //!
 //! An application may list the Sentinels of a primary cluster and of its standby. Only the primary
-//! offers a master. The standby lists its available nodes as replicas, so that readers can choose
-//! it, and a fenced cluster offers nothing. A promoted cluster publishes `+switch-master`, because
-//! its subscribers may still be waiting for a lost site.
+//! offers a master, and a promoted cluster publishes `+switch-master`, because its subscribers may
+//! still be waiting for a lost site.
+//!
+//! The standby lists its available nodes as the replicas of a second name, such as
+//! `mymaster-standby`. Under the usual name, django-redis and Predis would send their reads there
+//! unasked, and miss their own writes.
 //!
 //! # When no node is available
 //!
@@ -74,6 +77,9 @@ use quorate_pubsub::{Subscriptions, TopicKind};
 use quorate_store::glob;
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
+
+/// The ending of the name under which a standby lists its nodes.
+const STANDBY_SUFFIX: &[u8] = b"-standby";
 
 const NO_QUORUM: &str = "NOQUORUM this node knows no node that can serve: ask another Sentinel";
 
@@ -358,7 +364,9 @@ impl SentinelView {
             "replicas" | "sentinels" | "slaves" => Some(3),
             _ => None,
         };
-        let is_known = argv.get(2) == self.name.as_bytes();
+        let wants_standby = argv.get(2).strip_suffix(STANDBY_SUFFIX) == Some(self.name.as_bytes());
+        let is_known = argv.get(2) == self.name.as_bytes()
+            || wants_standby && matches!(&*subcommand, "replicas" | "sentinels" | "slaves");
         match &*subcommand {
             "" => reply.error(&wrong_arity_text("sentinel")),
             _ if arity.is_none() => reply.error(&format!(
@@ -386,7 +394,10 @@ impl SentinelView {
                 reply.bulk(master.host.as_bytes());
                 reply.bulk(master.port_for(client).to_string().as_bytes());
             }
-            "replicas" | "slaves" => write_instances(&self.describe_replicas(client), reply),
+            "replicas" | "slaves" if wants_standby && self.offer == Offer::Replicas => {
+                write_instances(&self.describe_replicas(client), reply)
+            }
+            "replicas" | "slaves" => reply.array(0),
             "sentinels" => {
                 let sentinels = self.sentinels().map(|(node, port)| {
                     node.describe(address(&node.host, port), port, "sentinel", true)
@@ -426,8 +437,7 @@ impl SentinelView {
             fields.extend([("role-reported", "slave".into()), ("master-link-status", "ok".into())]);
             fields
         };
-        let is_listed = |node: &&SentinelNode| node.is_available && self.offer == Offer::Replicas;
-        self.nodes.iter().filter(is_listed).map(describe).collect()
+        self.nodes.iter().filter(|node| node.is_available).map(describe).collect()
     }
 
     /// Returns the text of `INFO`, which clients use to recognise a Sentinel.

@@ -9,7 +9,7 @@ from rq import Queue
 
 sentinel = Sentinel(SENTINELS, sentinel_kwargs={"socket_timeout": 0.25}, socket_timeout=2)
 connection = sentinel.master_for(
-    "mymaster", retry=Retry(ConstantBackoff(0.1), 5), retry_on_error=[ConnectionError, TimeoutError]
+    "mymaster", retry=Retry(ConstantBackoff(0.1), 300), retry_on_error=[ConnectionError, TimeoutError]
 )
 queue = Queue(connection=connection)
 

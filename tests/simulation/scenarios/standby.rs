@@ -62,7 +62,11 @@ impl<'a> Site<'a> {
         let is_offered = ask("SENTINEL GET-MASTER-ADDR-BY-NAME mymaster").starts_with('[');
         assert_eq!(ask("SENTINEL MASTER mymaster").starts_with('['), is_offered);
         assert_eq!(ask("SENTINEL MASTERS").contains("s_down"), !is_offered);
-        (is_offered, ask("SENTINEL REPLICAS mymaster").matches(r#""flags" "slave""#).count())
+        assert_eq!(ask("SENTINEL REPLICAS mymaster"), "[]");
+        (
+            is_offered,
+            ask("SENTINEL REPLICAS mymaster-standby").matches(r#""flags" "slave""#).count(),
+        )
     }
 
     /// Directs the `admin` tool to this site.
