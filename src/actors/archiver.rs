@@ -91,7 +91,7 @@ impl Archiver {
     /// was down. Applications would otherwise return to the old site until it is fenced.
     async fn check_role(&self, performer: Performer<'_>) {
         let Some(sentinel) = &self.router.sentinel else { return };
-        if timeout(ROLE_CHECK_WAIT, performer.is_replaced()).await != Ok(Ok(true)) {
+        if timeout(ROLE_CHECK_WAIT, performer.is_outdated()).await != Ok(Ok(true)) {
             sentinel.do_send(RoleChecked);
         }
     }

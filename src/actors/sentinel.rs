@@ -96,9 +96,8 @@ impl Sentinel {
             own,
             availability,
             role: map.role,
-            unchecked: Some(map.role).filter(|state| {
-                state.role.is_primary() && state.archive.is_some() && config.archive.is_some()
-            }),
+            unchecked: Some(map.role)
+                .filter(|state| state.role.is_primary() && config.archive.is_some()),
             view: watch::Sender::new(Arc::new(view)),
             send: None,
             buckets: Vec::new(),

@@ -110,6 +110,13 @@ fn standby_of_init_accepts_the_applications_of_its_primary() {
     });
     drop(stray);
 
+    // A URL with both sites would select whichever answers first, even if the other is only silent.
+    for other in [&west_1, &west_3] {
+        let (password, hosts) = (east.read("admin.pass"), format!("{east_1}:7001,{other}:7001"));
+        let url = format!("rediss://admin:{}@{hosts}?ssl_ca_certs={}", password.trim(), text(&ca));
+        let (code, _, err) = run(&["admin", "demote", "--yes", "--url", &url]);
+        assert!(code == Some(2) && err.contains("may belong to another cluster"), "{err}");
+    }
     assert!(east.succeeds(&["admin", "demote", "--yes"]));
     let (config, password) = (west.0.join("cluster.yaml"), west.0.join("admin.pass"));
     let login = ["--config", text(&config), "--user", "admin", "--password-file", text(&password)];

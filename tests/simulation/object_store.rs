@@ -21,6 +21,8 @@ pub struct StoreState {
     pub is_unmounted: bool,
     /// No object can be created whose name contains this text.
     pub refused: Option<&'static str>,
+    /// The nodes cannot read the object with this name.
+    pub unreadable: Option<String>,
     /// Whether the store ignores `If-None-Match`, as some S3 implementations do.
     pub overwrites: bool,
     /// The number of objects at which the store is full.
@@ -118,7 +120,7 @@ impl Store for Directory {
                 return Err(ArchiveError::Unavailable("the upload has failed".into()));
             }
             if with_store(|state| state.capacity).is_some_and(|max| count(&self.root) >= max) {
-                return Err(ArchiveError::Unavailable("no space is left".into()));
+                return Err(ArchiveError::Full("no space is left".into()));
             }
             fs::create_dir_all(path.parent().unwrap()).unwrap();
             (!path.exists() || with_store(|state| state.overwrites))
@@ -132,6 +134,9 @@ impl Store for Directory {
         self.serve(move || {
             if !self.is_faulty && with_store(StoreState::breaks_read) {
                 return Err(ArchiveError::Unavailable("the download has failed".into()));
+            }
+            if self.is_faulty && with_store(|state| state.unreadable.as_deref() == Some(name)) {
+                return Err(ArchiveError::Unavailable("permission denied".into()));
             }
             fs::read(self.path(name))
                 .map(Bytes::from)

@@ -81,6 +81,9 @@ fn open_primary_opens_only_a_standby_that_declares_no_password() {
     let standby = after_copy(&protected, &open);
     assert!(!standby.are_open() && standby.get(b"ops").and(standby.get(b"app")).is_some());
     assert!(after_copy(&after_copy(&Users::default(), &protected), &open).are_open());
+
+    let limited = after_edit(&open, UsersEdit::Set(ArgvBuf::from_iter(["default", "-flushall"])));
+    assert!(after_copy(&standby, &limited).authenticate(b"default", None).is_none());
 }
 
 #[test]

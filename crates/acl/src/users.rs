@@ -325,8 +325,9 @@ impl Users {
     /// A primary that needs no login must not open a standby whose files require one. Such a
     /// standby keeps the users that it declares.
     pub(super) fn follow(&mut self, primary: &Users) {
+        let needs_login = |users: &Users| users.authenticate(DEFAULT, None).is_none();
         let declared =
-            self.declared.get(&LATEST).filter(|_| primary.are_open() && !self.are_open());
+            self.declared.get(&LATEST).filter(|_| needs_login(self) && !needs_login(primary));
         let is_own = |name: &[u8]| declared.is_some_and(|declared| declared.contains_key(name));
         self.by_name.retain(|name, _| is_own(name));
         for (name, user) in primary.by_name.iter().filter(|(name, _)| !is_own(name)) {

@@ -14,7 +14,7 @@ use std::collections::BTreeSet;
 
 /// The object whose envelope has the archive's id, and whose content is the id of the cluster that
 /// has created it. Its presence shows that a request has reached the right place.
-const OWNER: &str = "owner";
+pub(crate) const OWNER: &str = "owner";
 
 /// The object with which a node checks that the store refuses to overwrite objects.
 const PROBE: &str = "probe";
@@ -175,6 +175,8 @@ impl Archive {
     async fn unchecked_head(&self) -> Result<Option<Manifest>> {
         let Some(last) = self.last_sequence().await? else { return Ok(None) };
         let (head, loss) = self.first_readable((0..=last).rev()).await?;
+        // An intact segment that this node may not read could name another writer.
+        let head = head.filter(|_| !matches!(loss, Some(ArchiveError::Unreadable(..))));
         let mut head = head.ok_or_else(|| loss.unwrap_or_else(no_backup))?;
         head.lose_segments_up_to(last);
         Ok(Some(head))

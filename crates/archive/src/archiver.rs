@@ -103,6 +103,7 @@ pub async fn run(
         status,
         started: (Instant::now(), draft.mark.uptime),
         stored: Cell::new(stored),
+        confirmed_at: Cell::new(Instant::now()),
         is_edited: Cell::new(false),
         is_listed: Cell::new(false),
         is_watching: Cell::new(false),
@@ -144,6 +145,8 @@ struct Archiver<'a> {
     draft: RefCell<Manifest>,
     /// The number of the last stored segment.
     stored: Cell<u64>,
+    /// The last time at which the archive was up to date, or else the start of this archiver.
+    confirmed_at: Cell<Instant>,
     /// Whether the draft must be stored even if the cluster is idle.
     is_edited: Cell<bool>,
     /// Whether the objects of earlier archivers have been found to exist. Until then, the status
@@ -294,12 +297,39 @@ impl Archiver<'_> {
     }
 
     async fn delete_expired(&self) -> Result<Infallible> {
-        let mut cleaned = None;
+        let (mut cleaned, interval) = (None, (self.setup.retention / 8).min(CLEANUP_INTERVAL_MAX));
         loop {
-            sleep((self.setup.retention / 8).min(CLEANUP_INTERVAL_MAX)).await;
+            sleep(interval).await;
             if let Err(error) = self.expire(&mut cleaned).await {
                 log::warn!(target: "archive", "cannot delete old objects: {error}");
             }
+            // After two further cleanups, all earlier moments are deleted.
+            let limit = self.setup.retention + 3 * interval;
+            if self.status.borrow().is_full && self.confirmed_at.get().elapsed() > limit {
+                return self.start_over().await;
+            }
+        }
+    }
+
+    /// Deletes the newest moment too, because it has expired and leaves no room for the snapshots
+    /// that would replace it. The next archiver finds the objects missing, and stores snapshots.
+    async fn start_over(&self) -> Result<Infallible> {
+        log::warn!(target: "archive", "the store has been full for longer than the retention: deleting its last restorable state, to start again from snapshots");
+        self.archive.check_location().await?;
+        // The last segment stays, because it names the writer.
+        let mut empty = Manifest::default();
+        empty.mark.sequence = self.stored.get();
+        retention::delete_before(self.archive, &empty).await?;
+        self.archive.delete_blobs(|_| true).await?;
+        // The waiting entries would only fill the store again.
+        self.source.scope().into_keys().for_each(|id| self.release(id, u64::MAX));
+        Err(ArchiveError::Unavailable(UPLOADING.into()))
+    }
+
+    /// Lets the replicas of a partition free the entries up to an index.
+    fn release(&self, id: PartitionId, index: u64) {
+        for node in self.source.replicas(id) {
+            drop(self.source.send(node, id, Request::Release(index)));
         }
     }
 
@@ -409,7 +439,7 @@ impl LogWriter<'_> {
         for (id, end) in
             ends.iter().filter(|(id, end)| end.is_sealed && !self.runs.partitions.contains(id))
         {
-            self.release(*id, end.position.index);
+            self.archiver.release(*id, end.position.index);
         }
         let absent = strong.iter().find(|id| ends.get(id).is_none_or(|end| end.is_sealed));
         if let Some(id) = absent {
@@ -456,6 +486,7 @@ impl LogWriter<'_> {
             archiver.publish(&draft, None);
         } else if archiver.is_listed.get() && (has_work || !archiver.is_watching.get()) {
             draft.backlog.confirmed = time;
+            archiver.confirmed_at.set(Instant::now());
             archiver.status.send_modify(|status| status.problem = awaited);
             archiver.publish(&draft, Some(time));
         }
@@ -612,15 +643,7 @@ impl LogWriter<'_> {
                 log::warn!(target: "archive", "partition {id}: the archive will begin with a snapshot; earlier states and landmarks cannot be restored");
             }
         }
-        stored.into_iter().for_each(|(id, index)| self.release(id, index));
+        stored.into_iter().for_each(|(id, index)| self.archiver.release(id, index));
         Ok(())
-    }
-
-    /// Lets the replicas of a partition free the entries up to an index.
-    fn release(&self, id: PartitionId, index: u64) {
-        let source = self.archiver.source;
-        for node in source.replicas(id) {
-            drop(source.send(node, id, Request::Release(index)));
-        }
     }
 }

@@ -128,12 +128,20 @@ pub struct ArchiveWriter {
     pub timeline: u64,
     /// The time at which it took over, or 0 for the first writer.
     pub promoted_at: Millis,
-    /// The clusters that have been replaced, each with the segment that did it. They must stop
-    /// accepting writes.
-    pub former: BTreeMap<u64, u64>,
+    /// The clusters that have been replaced, by id. They must stop accepting writes.
+    pub former: BTreeMap<u64, Replacement>,
     /// Whether the writer had stopped accepting writes before this cut.
     pub is_final: bool,
     /// Whether the writer began with all acknowledged writes.
+    pub is_lossless: bool,
+}
+
+/// The end of a cluster's time as the writer.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct Replacement {
+    /// The segment with which another cluster has taken over.
+    pub sequence: u64,
+    /// Whether that cluster has all of its writes. Otherwise it must keep its data.
     pub is_lossless: bool,
 }
 
@@ -368,9 +376,10 @@ impl Manifest {
         Manifest { cluster: cluster.into(), hash_seed, writer, ..Manifest::default() }
     }
 
-    /// Returns whether the archive has eventual tables.
-    pub fn has_eventual_tables(&self) -> bool {
-        self.chains.0.values().any(|chain| chain.end.eventual.is_some())
+    /// Returns the archive's eventual tables.
+    pub fn eventual_tables(&self) -> TableSet {
+        let chains = self.chains.0.values().filter(|chain| chain.end.eventual.is_some());
+        chains.flat_map(|chain| chain.tables.iter()).collect()
     }
 
     /// Returns the time of this segment's cut, if it has a restorable one.
@@ -392,13 +401,18 @@ impl Manifest {
     pub(crate) fn take_over(&mut self, id: u64, is_forced: bool) {
         self.advance();
         let (writer, is_own) = (&self.writer, self.writer.id == id);
-        let is_lossless =
-            writer.is_final || is_own && (writer.is_lossless || self.has_cut_of_writer());
+        let is_lossless = !is_forced
+            && (writer.is_final || is_own && (writer.is_lossless || self.has_cut_of_writer()));
+        // A forced promotion may follow one that took over, and then could not catch up.
+        if is_own && is_forced && !self.has_cut_of_writer() {
+            let timeline = self.writer.timeline;
+            let last = self.writer.former.values_mut().filter(|one| one.sequence == timeline);
+            last.for_each(|one| one.is_lossless = false);
+        }
         (self.writer.is_final, self.writer.is_lossless) = (false, is_lossless);
         if !is_own || is_forced {
-            self.writer
-                .former
-                .insert(std::mem::replace(&mut self.writer.id, id), self.mark.sequence);
+            let replacement = Replacement { sequence: self.mark.sequence, is_lossless };
+            self.writer.former.insert(std::mem::replace(&mut self.writer.id, id), replacement);
             self.writer.timeline = self.mark.sequence;
             (self.chains, self.finder, self.token, self.uploading_since) = Default::default();
         }

@@ -21,7 +21,7 @@
 
 use crate::archive::{Found, foreign, moved};
 use crate::error::{ArchiveError, Result};
-use crate::manifest::ArchiveWriter;
+use crate::manifest::{ArchiveWriter, Manifest};
 use quorate_base::archive::ClusterRole::{
     Demoting, Fenced, Migrating, Primary, Promoting, Restoring, Resuming, Standby,
 };
@@ -66,7 +66,7 @@ pub enum Duty {
 pub enum Outcome {
     /// A new standby rejects reads.
     Initialized,
-    /// The cluster has begun, or has loaded, the archive with this id.
+    /// The cluster has begun, loaded or taken over the archive with this id.
     Found(u64),
     /// The final cut is stored.
     Demoted,
@@ -84,8 +84,6 @@ pub enum Outcome {
         /// The work that remains.
         remains: Option<Remainder>,
     },
-    /// The archive names this cluster as its writer, or there is no archive.
-    TookOver,
 }
 
 /// The part of a promotion that follows the opening of the partitions.
@@ -152,7 +150,6 @@ pub fn after(state: RoleState, outcome: Outcome) -> RoleState {
         Outcome::Initialized | Outcome::Demoted | Outcome::Unfit => state.then(Standby),
         Outcome::Found(id) => RoleState { archive: Some(id), promotion, ..state.then(state.role) },
         Outcome::Replaced => state.then(Fenced),
-        Outcome::TookOver => RoleState { promotion, ..state.then(Primary) },
         Outcome::Opened { promotion, archive, remains } => RoleState {
             is_forced: remains == Some(Remainder::TakeOver),
             promotion: Some(promotion),
@@ -181,9 +178,7 @@ pub fn request(state: RoleState, command: Command) -> std::result::Result<RoleSt
         (Command::Migrate, Migrating) => state,
         (Command::Migrate, Primary) if !state.is_forced => state.then(Migrating),
         (Command::Promote, Migrating) => state.then(Primary),
-        (Command::NewArchive, Primary | Migrating) => {
-            RoleState { archive: None, is_forced: false, ..again }
-        }
+        (Command::NewArchive, Primary | Migrating) => RoleState { archive: None, ..again },
         (_, Migrating) => {
             return Err(
                 "`admin follow` is copying a server into the cluster: end that with `admin \
@@ -233,8 +228,15 @@ pub fn check_location(state: RoleState, own: Identity, found: &Found) -> Result<
         None if is_writer && found.creator.is_none_or(|id| id == own.id) => return Ok(()),
         None if is_writer => return Err(foreign()),
         None => "the archive is empty: check archive.url, and start the primary".into(),
+        Some(_) if !found.is_established && state.archive.is_none() => {
+            "the location has only leftovers, such as a segment that was written while its mount \
+             was missing: mount the archive, or empty the location"
+                .into()
+        }
         Some(head) if is_writer && !state.is_forced => {
-            let is_known = head.writer.id == own.id || is_replaced(own, &head.writer);
+            let is_known = state.archive.is_some()
+                || head.writer.id == own.id
+                || is_replaced(own, &head.writer);
             return if is_known { Ok(()) } else { Err(foreign()) };
         }
         Some(head) if head.writer.id == 0 => {
@@ -254,15 +256,27 @@ pub fn is_replaced(own: Identity, writer: &ArchiveWriter) -> bool {
     writer.id != own.id && writer.former.contains_key(&own.id)
 }
 
+/// Returns whether the Sentinels of a primary must not offer it, given the archive's newest
+/// manifest. Besides a replaced cluster, that is a site that has lost its disks after a switchover,
+/// and has formed again as an empty primary.
+pub fn is_outdated(state: RoleState, own: Identity, head: &Manifest) -> bool {
+    let is_other_site = head.hash_seed == own.hash_seed && head.writer.id != own.id;
+    let is_new = state.archive.is_none() && is_other_site && !head.writer.former.is_empty();
+    !state.is_forced && (is_new || is_replaced(own, &head.writer))
+}
+
 /// Returns whether a cluster may take the archive over from another writer.
 ///
 /// A promotion deposes any writer. But if a forced promotion reaches the store late, a cluster that
-/// was promoted later still stays. A cluster that cancels its demotion deposes nobody.
-pub fn may_replace(state: RoleState, writer: &ArchiveWriter) -> bool {
+/// was promoted later still stays.
+///
+/// A primary deposes only a writer that has never heard of it. The archive has then lost the segment
+/// with its promotion, and the old primary is still running.
+pub fn may_replace(state: RoleState, own: Identity, writer: &ArchiveWriter) -> bool {
     match duty(state) {
         Duty::Promote | Duty::ForcePromotion => true,
-        Duty::TakeOver => state.promotion.is_some_and(|own| writer.promoted_at < own.promoted_at),
-        _ => false,
+        Duty::TakeOver => state.promotion.is_some_and(|one| writer.promoted_at < one.promoted_at),
+        _ => state.archive.is_some() && !is_replaced(own, writer),
     }
 }
 

@@ -1,5 +1,6 @@
 //! Object storage. This is the only user of the `object_store` crate.
 
+use crate::archive::OWNER;
 use crate::error::{ArchiveError, Result};
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -20,6 +21,10 @@ use tokio::sync::watch;
 pub(crate) const LOG: &str = "log";
 /// The directory of the snapshots.
 pub(crate) const SNAPSHOTS: &str = "snapshots";
+
+/// The number of failures in a row after which an object counts as unreadable. Each counts only if
+/// another object can be read just after it.
+const READ_FAILURES_MAX: u32 = 10;
 
 /// A place for immutable objects, whose names are paths such as `log/7`. A failed request may still
 /// take effect.
@@ -42,23 +47,49 @@ impl RetryingStore {
     async fn retry<'a, T>(&self, request: impl Fn() -> BoxFuture<'a, Result<T>>) -> Result<T> {
         loop {
             match request().await {
-                Err(ArchiveError::Unavailable(problem)) => {
-                    self.1.send_modify(|status| status.problem = Some(problem))
+                Err(ArchiveError::Unavailable(problem) | ArchiveError::Full(problem)) => {
+                    self.pause(problem).await
                 }
                 result => return result,
             }
-            tokio::time::sleep(Duration::from_secs(1)).await;
         }
+    }
+
+    async fn pause(&self, problem: String) {
+        self.1.send_modify(|status| status.problem = Some(problem));
+        tokio::time::sleep(Duration::from_secs(1)).await;
     }
 }
 
 impl Store for RetryingStore {
     fn create<'a>(&'a self, name: &'a str, bytes: Bytes) -> BoxFuture<'a, Result<()>> {
-        Box::pin(self.retry(move || self.0.create(name, bytes.clone())))
+        Box::pin(self.retry(move || {
+            let request = self.0.create(name, bytes.clone());
+            Box::pin(async move {
+                let result = request.await;
+                let is_full = matches!(result, Err(ArchiveError::Full(_)));
+                self.1.send_modify(|status| status.is_full = is_full);
+                result
+            })
+        }))
     }
 
     fn get<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<Bytes>> {
-        Box::pin(self.retry(|| self.0.get(name)))
+        Box::pin(async move {
+            let mut failures = 0;
+            loop {
+                let problem = match self.0.get(name).await {
+                    Err(ArchiveError::Unavailable(problem)) => problem,
+                    result => return result,
+                };
+                let is_alone = name != OWNER && self.0.get(OWNER).await.is_ok();
+                failures = if is_alone { failures + 1 } else { 0 };
+                if failures == READ_FAILURES_MAX {
+                    return Err(ArchiveError::Unreadable(name.into(), problem));
+                }
+                self.pause(problem).await;
+            }
+        })
     }
 
     fn list<'a>(&'a self, directory: &'a str) -> BoxFuture<'a, Result<Vec<String>>> {
@@ -237,7 +268,7 @@ impl Store for Objects {
                 }
                 create_private(&format!("{directory}/{child}"))
                     .and_then(|()| std::fs::File::open(directory)?.sync_all())
-                    .map_err(|error| ArchiveError::Unavailable(format!("{directory}: {error}")))?;
+                    .map_err(|error| classify(&error, format!("{directory}: {error}")))?;
             }
             match self.store.put_opts(&self.path(name), bytes.into(), PutMode::Create.into()).await
             {
@@ -298,7 +329,18 @@ impl From<object_store::Error> for ArchiveError {
             Some((name.into_string().ok()?, value.into_string().ok()?))
         });
         let text = redact(&hide_variables(error.to_string(), variables));
-        ArchiveError::Unavailable(Vec::from_iter(text.split_whitespace().take(100)).join(" "))
+        classify(&error, Vec::from_iter(text.split_whitespace().take(100)).join(" "))
+    }
+}
+
+/// Returns the error for a failed request, which `text` describes.
+fn classify(error: &(dyn std::error::Error + 'static), text: String) -> ArchiveError {
+    use std::io::ErrorKind::{QuotaExceeded, StorageFull};
+    let causes = std::iter::successors(Some(error), |error| error.source());
+    let mut kinds = causes.filter_map(|cause| Some(cause.downcast_ref::<std::io::Error>()?.kind()));
+    match kinds.any(|kind| matches!(kind, StorageFull | QuotaExceeded)) {
+        true => ArchiveError::Full(text),
+        false => ArchiveError::Unavailable(text),
     }
 }
 

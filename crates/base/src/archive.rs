@@ -26,8 +26,10 @@ pub struct ArchiveStatus {
     pub problem: Option<String>,
     /// The time of the primary's state that a standby serves, or `None` while it loads.
     pub applied: Option<Millis>,
-    /// Whether a standby has found eventual tables in the archive, which a promotion must restore.
-    pub has_eventual_tables: bool,
+    /// The eventual tables that a standby has found in the archive. A promotion restores them.
+    pub eventual_tables: Vec<u8>,
+    /// Whether the store has refused the last write for lack of space.
+    pub is_full: bool,
 }
 
 /// Whether a cluster writes its archive or follows it. The role is the only switch that makes a

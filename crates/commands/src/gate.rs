@@ -89,7 +89,8 @@ pub fn check_role(
     let reads_keys = spec.data().is_some() && spec.flags & ADMIN == 0;
     let is_read = |table: &TableIndex| match spec.has(EXPORTS) {
         true => !argv.from(0).skip(4).any(|skipped| table_index(skipped) == Ok(*table)),
-        false => *table == client.table && reads_keys,
+        // `admin apply` counts the keys that a former primary still has.
+        false => *table == client.table && reads_keys && spec.name != "dbsize",
     };
     match role {
         ClusterRole::Primary => Ok(()),

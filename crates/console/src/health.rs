@@ -61,7 +61,7 @@ pub struct ClusterHealth {
 /// Returns the cluster's health. `nodes` must list every configured node.
 pub fn assess(layout: &[TableLayout], nodes: &[NodeObservation]) -> ClusterHealth {
     let seen = Observations::new(nodes);
-    let mut findings = Findings { archive: archive::judge(nodes), ..Findings::default() };
+    let mut findings = Findings { archive: archive::judge(layout, nodes), ..Findings::default() };
     for tables in layout {
         for range in &tables.ranges {
             findings.add(tables, range, seen.judge(tables, range));

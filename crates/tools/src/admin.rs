@@ -231,6 +231,17 @@ impl Admin {
         };
         let config = uses_file.then(|| load_config(self.file())).transpose()?;
         let cluster = Cluster::find(&self.login, config, is_applying)?;
+        // Other subcommands change little or only a primary, and must work with an outdated URL.
+        let is_drastic = matches!(
+            self.verb,
+            AdminCommand::Promote(_)
+                | AdminCommand::Demote(_)
+                | AdminCommand::NewArchive { .. }
+                | AdminCommand::Decommission(_)
+        );
+        if (is_drastic || is_applying) && !uses_file {
+            cluster.check_all_hosts(&self.login)?;
+        }
         if is_applying && !uses_file {
             self.check_file_describes(&cluster)?;
         }

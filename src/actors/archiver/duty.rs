@@ -98,7 +98,23 @@ impl Performer<'_> {
     /// Works until the duty has ended, and stores the next role. Returns early if only the operator
     /// can end it.
     pub(super) async fn run(&self) -> Result<()> {
-        let outcome = match role::duty(self.state) {
+        let outcome = match self.perform().await {
+            Ok(Some(outcome)) => outcome,
+            Err(ArchiveError::Replaced) => Outcome::Replaced,
+            ended => return ended.map(drop),
+        };
+        let (reply, stored) = oneshot::channel();
+        self.router.map_store.do_send(Edit {
+            edits: vec![MapEdit::SetRole(role::after(self.state, outcome))],
+            is_dry_run: false,
+            period: Period::INTERNAL,
+            reply,
+        });
+        stored.await.map_err(no_catalog)?.map(drop).map_err(no_catalog)
+    }
+
+    async fn perform(&self) -> Result<Option<Outcome>> {
+        Ok(Some(match role::duty(self.state) {
             Duty::Archive => self.archive(false).await?,
             Duty::Demote => {
                 sleep(DEMOTION_DELAY).await;
@@ -119,39 +135,33 @@ impl Performer<'_> {
                     self.close().await?;
                 }
                 self.status().send_modify(|status| status.problem = Some(role::FENCED.into()));
-                return Ok(());
+                return Ok(None);
             }
-            Duty::Wait => return Ok(()),
-        };
-        let (reply, stored) = oneshot::channel();
-        self.router.map_store.do_send(Edit {
-            edits: vec![MapEdit::SetRole(role::after(self.state, outcome))],
-            is_dry_run: false,
-            period: Period::INTERNAL,
-            reply,
-        });
-        stored.await.map_err(no_catalog)?.map(drop).map_err(no_catalog)
+            Duty::Wait => return Ok(None),
+        }))
     }
 
-    /// Returns whether the store says that another cluster has replaced this primary.
-    pub(super) async fn is_replaced(&self) -> Result<bool> {
+    /// Returns whether the store says that another cluster is the primary.
+    pub(super) async fn is_outdated(&self) -> Result<bool> {
         let store = (self.env.open_store)(&self.config.url, false)?;
         let (_, found) = Archive::resume(store, Codec { id: 0, key: self.key.clone() }).await?;
-        let is_replaced = found.head.is_some_and(|head| role::is_replaced(self.own, &head.writer));
-        Ok(is_replaced && !self.state.is_forced)
+        Ok(found.head.is_some_and(|head| role::is_outdated(self.state, self.own, &head)))
+    }
+
+    /// Begins an archive in an empty location.
+    async fn begin_archive(&self, archive: &Archive) -> Result<Outcome> {
+        let Identity { id, hash_seed } = self.own;
+        let first = Manifest::first(self.router.config().cluster(), hash_seed, id);
+        archive.claim(id).await?;
+        archive.create_checked(&archive.seal_segment(&first, Default::default())?).await?;
+        Ok(Outcome::Found(archive.id()))
     }
 
     async fn archive(&self, is_demoting: bool) -> Result<Outcome> {
         let (archive, head) = self.open().await?;
-        let Some(head) = head else {
-            let first =
-                Manifest::first(self.router.config().cluster(), self.own.hash_seed, self.own.id);
-            archive.claim(self.own.id).await?;
-            archive.create_checked(&archive.seal_segment(&first, Default::default())?).await?;
-            return Ok(Outcome::Found(archive.id()));
-        };
-        if role::is_replaced(self.own, &head.writer) {
-            return Ok(Outcome::Replaced);
+        let Some(head) = head else { return self.begin_archive(&archive).await };
+        if head.writer.id != self.own.id {
+            return self.take_over_again(&archive, self.now()).await;
         }
         if self.state.archive.is_none() {
             return Ok(Outcome::Found(archive.id()));
@@ -196,9 +206,10 @@ impl Performer<'_> {
         let cut = follower.catch_up(Millis::LATEST).await?;
         follower.committer.open().await?;
         let time = follower.committer.applied().map(|(_, time)| time);
-        let has_eventual = cut.writer.id != self.own.id && cut.has_eventual_tables();
+        let has_eventual = cut.writer.id != self.own.id && !cut.eventual_tables().is_empty();
+        let is_lossless = writer.is_lossless && (time.is_none() || time == cut.time());
         Ok(Outcome::Opened {
-            promotion: Promotion { time, promoted_at: self.now(), is_lossless: writer.is_lossless },
+            promotion: Promotion { time, promoted_at: self.now(), is_lossless },
             archive: Some(archive.id()),
             remains: has_eventual.then_some(Remainder::EventualTables),
         })
@@ -227,10 +238,17 @@ impl Performer<'_> {
     }
 
     async fn take_over_later(&self) -> Result<Outcome> {
-        let (archive, Some(_)) = self.open().await? else { return Ok(Outcome::TookOver) };
         let forced_at = self.state.promotion.unwrap_or_default().promoted_at;
-        let writer = self.take_over(&archive, Some(forced_at)).await?;
-        Ok(if writer.id == self.own.id { Outcome::TookOver } else { Outcome::Replaced })
+        match self.open().await? {
+            (archive, None) => self.begin_archive(&archive).await,
+            (archive, Some(_)) => self.take_over_again(&archive, forced_at).await,
+        }
+    }
+
+    /// Takes over for a cluster that already accepts writes, unless the present writer stays.
+    async fn take_over_again(&self, archive: &Archive, promoted_at: Millis) -> Result<Outcome> {
+        let is_writer = self.take_over(archive, Some(promoted_at)).await?.id == self.own.id;
+        Ok(if is_writer { Outcome::Found(archive.id()) } else { Outcome::Replaced })
     }
 
     async fn resume(&self) -> Result<Outcome> {
@@ -249,14 +267,14 @@ impl Performer<'_> {
         archive: &Archive,
         forced_at: Option<Millis>,
     ) -> Result<ArchiveWriter> {
-        let may_replace = |writer: &ArchiveWriter| role::may_replace(self.state, writer);
+        let may_replace = |writer: &ArchiveWriter| role::may_replace(self.state, self.own, writer);
         take_over(archive, self, (self.own.id, forced_at), may_replace).await
     }
 
     /// Opens the location if the cluster may use it, and returns its newest manifest.
     async fn open(&self) -> Result<(Archive, Option<Manifest>)> {
         let is_writer = role::duty(self.state) != Duty::Follow;
-        let may_create = self.state.archive.is_none() && role::duty(self.state) == Duty::Archive;
+        let may_create = self.state.archive.is_none() && self.state.role.is_primary();
         let store = match (self.env.open_store)(&self.config.url, may_create) {
             Err(missing @ ArchiveError::Missing(_)) => {
                 role::check_location(self.state, self.own, &Found::default())?;

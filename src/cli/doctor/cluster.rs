@@ -2,6 +2,7 @@
 
 use super::findings::Findings;
 use super::machine::check_certificate;
+use quorate_base::archive::ClusterRole;
 use quorate_console::health::{HealthLevel, best_report, numbered};
 use quorate_console::status_page::StatusPage;
 use quorate_sys::clock::wall_clock;
@@ -82,6 +83,9 @@ fn check_archive(pages: &[&StatusPage], findings: &mut Findings) {
     };
     let remedy = "check that every node can reach and write archive.url, and see the nodes' logs";
     match (&archive.problem, archive.newest) {
+        (Some(problem), _) if archive.role == ClusterRole::Fenced => {
+            findings.warn("archive", problem)
+        }
         (Some(problem), _) => findings.warn("archive", format!("{problem}; {remedy}")),
         (None, None) => findings.warn("archive", format!("nothing is restorable yet; {remedy}")),
         (None, Some(newest)) => {

@@ -693,9 +693,11 @@ fn operator_begins_a_new_archive_and_the_old_one_is_then_refused() {
         cluster.call(1, "SET a 1");
         archived(cluster);
         assert!(cluster.admin("new-archive").contains("which it continues"));
-        cluster.stop(1);
         let mount = unmount();
-        cluster.start(1);
+        cluster.call(1, "SET a 2");
+        cluster.advance(seconds(2));
+        cluster.admin_fails("new-archive --timeout 3s", "has only leftovers");
+        fs::remove_dir_all(directory("a")).unwrap();
         assert!(cluster.admin("new-archive").contains("the new archive is restorable"));
         assert!(cluster.admin(&command("verify-backup", "")).contains("intact: 1 keys"));
         mount();
@@ -792,7 +794,7 @@ fn full_store_recovers_once_objects_have_expired() {
             }
             let before = count(&directory("a"));
             cluster.call(1, "INCR n");
-            cluster.advance(seconds(15));
+            cluster.advance(seconds(11));
             let history = cluster.admin(&command("history", ""));
             let oldest = history.split(' ').find(|word| word.ends_with('Z')).unwrap();
             let file = directory(&format!("{restarts}.rdb"));
@@ -803,5 +805,44 @@ fn full_store_recovers_once_objects_have_expired() {
             with_store(|store| store.capacity = None);
         }
         cluster.admin(&command("verify-backup", ""));
+    });
+}
+
+#[test]
+fn store_that_is_full_before_its_first_snapshot_starts_over_after_the_retention() {
+    let setup = Setup::new().nodes(1).with("archive: { url: a, retention: 20s }");
+    setup.with("partitions: 1").run(|cluster| {
+        with_store(|store| store.capacity = Some(9));
+        for _ in 0..8 {
+            cluster.call(1, "INCR n");
+            cluster.advance(seconds(1));
+        }
+        cluster.advance(seconds(15));
+        cluster.admin_fails("status", "no space is left");
+        cluster.admin(&command("verify-backup", ""));
+        cluster.wait_for_log(1, &["full for longer than the retention"]);
+        cluster.wait_for("the archive is up to date", TIMEOUT, || cluster.try_admin("status").ok());
+        let newest = archived(cluster);
+        with_store(|store| store.capacity = None);
+        assert_eq!(cluster.admin(&command("history", "")).matches("cannot be restored").count(), 1);
+        cluster.admin(&command("restore", &format!("{newest} --db 0 --map-db 0:9")));
+        assert_eq!(cluster.connect_to_table(1, 9).call("GET n"), "\"8\"");
+    });
+}
+
+#[test]
+fn object_that_cannot_be_read_counts_as_lost() {
+    Setup::new().nodes(1).with(ARCHIVE).with("partitions: 1").run(|cluster| {
+        archived(cluster);
+        let name = segment_name(count(&directory("a/log")) as u64);
+        for _ in 0..2 {
+            cluster.call(1, "INCR n");
+            archived(cluster);
+        }
+        with_store(|store| store.unreadable = Some(name.clone()));
+        cluster.advance(seconds(40));
+        cluster.wait_for_log(1, &[&name, "starting again from snapshots"]);
+        archived(cluster);
+        assert!(status(cluster).gaps > 0 && count(&directory("a/snapshots")) == 1);
     });
 }

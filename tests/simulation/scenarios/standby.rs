@@ -988,3 +988,105 @@ fn standby_is_promoted_although_the_last_segment_is_truncated() {
         assert_eq!(standby.call("DEL mark"), "1");
     });
 }
+
+/// Returns the number of segments.
+fn segments() -> u64 {
+    fs::read_dir(directory("a/log/0000000")).unwrap().count() as u64
+}
+
+/// Runs a story on a primary and a standby with one node each.
+fn on_two_nodes(story: impl Fn(&Cluster, &Site<'_>, &Site<'_>) + Send + Sync) {
+    Setup::new().nodes(1).with(ARCHIVE).with("partitions: 1").run(|cluster| {
+        let (primary, standby) =
+            (Site::first(cluster), Site::start(cluster, &[4], &[STANDBY, "partitions: 1"]));
+        standby.catch_up(&primary);
+        story(cluster, &primary, &standby);
+    });
+}
+
+/// Whatever the number of lost segments, the final cut may get that of the standby's last one.
+#[test]
+fn standby_notices_that_its_last_segment_was_replaced() {
+    for lost in 2..=5 {
+        on_two_nodes(|cluster, east, west| {
+            (0..6).for_each(|_| west.catch_up(east));
+            cluster.kill_all(&[1, 4]);
+            for sequence in segments() - lost..segments() {
+                fs::remove_file(directory("a").join(segment_name(sequence))).unwrap();
+            }
+            east.restart();
+            east.call("SET precious 1");
+            east.tool().admin("demote");
+            west.restart();
+            if west.tool().try_admin("promote --timeout 10s").is_ok() {
+                assert_eq!(west.call("EXISTS precious"), "1");
+            }
+        });
+    }
+}
+
+#[test]
+fn demoted_site_keeps_its_data_if_its_successor_lacks_writes() {
+    on_two_nodes(|cluster, east, west| {
+        cluster.kill(4);
+        let first = segments();
+        east.call("SET precious 1");
+        east.tool().admin("demote");
+        for sequence in first..segments() {
+            fs::write(directory("a").join(segment_name(sequence)), "QRAR").unwrap();
+        }
+        west.restart();
+        assert!(west.tool().admin("promote").contains("may be lost"));
+        east.wait_status(|status| status.role == ClusterRole::Fenced);
+        let saved = east.tool().admin(&format!("backup {}", directory("saved").display()));
+        assert!(saved.contains("backed up 2 keys"), "{saved}");
+    });
+}
+
+#[test]
+fn promotion_below_the_old_primarys_next_segment_still_fences_it() {
+    on_two_nodes(|_, east, west| {
+        (0..12).for_each(|_| west.catch_up(east));
+        for sequence in segments() - 10..segments() {
+            fs::remove_file(directory("a").join(segment_name(sequence))).unwrap();
+        }
+        west.tool().admin("promote --force");
+        east.call("SET a 1");
+        east.wait_status(|status| status.role == ClusterRole::Fenced);
+        assert_eq!(west.call("INCR b"), "1");
+    });
+}
+
+#[test]
+fn site_that_returns_without_its_disks_is_not_offered() {
+    on_two_nodes(|cluster, east, west| {
+        cluster.lose_disk(1);
+        west.tool().admin("promote");
+        east.restart();
+        east.wait_problem("belongs to another cluster");
+        cluster.advance(seconds(5));
+        assert_eq!(east.offer(), (false, 0));
+        east.tool().admin("demote --force");
+        assert_equal(west, east);
+    });
+}
+
+#[test]
+fn standby_reports_and_gets_an_eventual_table_that_the_primary_has_added() {
+    on_two_nodes(|cluster, east, west| {
+        let tables = "partitions: 1\ntables: [{ index: 5, mode: eventual, replicas: 1 }]";
+        east.apply(&format!("{ARCHIVE}\n{tables}"), "");
+        cluster.connect_to_table(1, 5).call("SET a 1");
+        west.catch_up(east);
+        west.tool().admin_fails("status", "table 5 must be eventual");
+        let promote = format!("promote --archive {}", directory("a").display());
+        west.tool().admin_fails(&promote, "nothing was changed");
+        for tables in [tables.into(), tables.replace(']', ", { index: 7, placement: seven }]")] {
+            west.apply(&format!("{STANDBY}\n{tables}"), "");
+        }
+        west.tool().admin("status");
+        east.tool().admin("demote");
+        west.tool().admin(&promote);
+        assert_eq!(cluster.connect_to_table(4, 5).call("GET a"), "\"1\"");
+    });
+}

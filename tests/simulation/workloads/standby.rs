@@ -47,7 +47,13 @@ pub async fn run(context: &Context) -> Checked {
         }
         Ok(())
     });
-    let mut operator = Operator { sites: &sites, rng: context.rng(), roles: [None; 2], sent: None };
+    let mut operator = Operator {
+        sites: &sites,
+        rng: context.rng(),
+        roles: [None; 2],
+        sent: None,
+        promoted: None,
+    };
     try_join(try_join_all(clients), operator.run(context)).await?;
     let ended = tick();
     for nodes in &sites {
@@ -131,6 +137,9 @@ struct Operator<'a> {
     /// A site, and a role that may still be on its way there. The operator decides nothing until the
     /// site has reached that epoch, because a late promotion would fence the other site.
     sent: Option<(usize, RoleState)>,
+    /// The site that was last promoted. A promotion that fails may have taken over the archive, so
+    /// the other site could no longer show that it has every write.
+    promoted: Option<usize>,
 }
 
 impl Operator<'_> {
@@ -155,7 +164,9 @@ impl Operator<'_> {
                 (ClusterRole::Demoting, _) if self.rng.u8(..3) == 0 => {
                     self.send(site, Command::Promote)
                 }
-                (ClusterRole::Standby, ClusterRole::Standby) => self.send(site, Command::Promote),
+                (ClusterRole::Standby, ClusterRole::Standby) => {
+                    self.send(self.promoted.unwrap_or(site), Command::Promote)
+                }
                 _ => {}
             }
         }
@@ -174,7 +185,7 @@ impl Operator<'_> {
             match roles.await? {
                 [ClusterRole::Primary, _] => return Ok(()),
                 [_, ClusterRole::Primary] => self.send(1, Command::Demote),
-                _ => self.send(0, Command::Promote),
+                _ => self.send(self.promoted.unwrap_or(0), Command::Promote),
             }
         }
     }
@@ -183,6 +194,7 @@ impl Operator<'_> {
         let next = request(self.roles[site].unwrap(), command).unwrap();
         trace!("standby", "site {site}: {command:?}");
         self.sent = Some((site, next));
+        self.promoted = (next.role == ClusterRole::Promoting).then_some(site);
     }
 
     /// Repeats the pending request, and returns both roles unless it may still take effect.

@@ -1,5 +1,5 @@
 use super::*;
-use crate::manifest::Manifest;
+use crate::manifest::Replacement;
 use quorate_base::archive::ClusterRole;
 use quorate_base::ids::Millis;
 
@@ -68,9 +68,21 @@ fn forced_promotion_takes_over_later_unless_a_later_one_has() {
     assert_eq!((late.role, duty(late)), (Primary, Duty::TakeOver));
     assert!(request(late, Command::Demote).is_err());
     let writer = |ms| ArchiveWriter { promoted_at: Millis(ms), ..ArchiveWriter::default() };
-    assert_eq!([10, 30].map(|ms| may_replace(late, &writer(ms))), [true, false]);
-    assert!(!may_replace(state(Resuming, Some(7)), &writer(0)));
-    assert_eq!(duty(after(late, Outcome::TookOver)), Duty::Archive);
+    assert_eq!([10, 30].map(|ms| may_replace(late, OWN, &writer(ms))), [true, false]);
+    assert_eq!(duty(request(late, Command::NewArchive).unwrap()), Duty::TakeOver);
+    assert_eq!(duty(after(late, Outcome::Found(7))), Duty::Archive);
+}
+
+#[test]
+fn primary_deposes_only_a_writer_that_has_missed_its_promotion() {
+    let mut head = location(2).head.unwrap();
+    assert!(may_replace(state(Primary, Some(7)), OWN, &head.writer));
+    assert!(!is_outdated(state(Primary, None), OWN, &head));
+    head.writer.former.insert(OWN.id, Replacement { sequence: 4, is_lossless: true });
+    for role in [Primary, Demoting, Resuming] {
+        assert!(!may_replace(state(role, Some(7)), OWN, &head.writer));
+    }
+    assert!(is_outdated(state(Primary, None), Identity { id: 3, ..OWN }, &head));
 }
 
 #[test]
@@ -96,4 +108,5 @@ fn only_a_primary_begins_an_archive_and_only_in_an_empty_location() {
     assert!(accepts(Standby, location(2)) && !accepts(Primary, location(2)));
     assert!(!accepts(Primary, Found { head: None, ..location(2) }));
     assert!(!accepts(Standby, location(0)));
+    assert!(!accepts(Primary, Found { creator: None, is_established: false, ..location(1) }));
 }

@@ -17,6 +17,7 @@ use crate::error::{ArchiveError, Result};
 use crate::manifest::{ArchiveWriter, Base, Catalog, Chain, Manifest, Segment};
 use crate::replay::READ_AHEAD;
 use quorate_batch::Batch;
+use std::cmp::Ordering;
 use std::collections::BTreeMap;
 
 use futures::{StreamExt, TryStreamExt, stream};
@@ -39,7 +40,7 @@ const IDLE_AFTER: Duration = Duration::from_secs(3);
 
 /// The interval between two listings, which show whether the next segment is lost rather than
 /// unwritten.
-const LIST_INTERVAL: Duration = Duration::from_secs(30);
+const LIST_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The longest pause after a failed load.
 const RELOAD_DELAY_MAX: Duration = Duration::from_secs(60);
@@ -59,6 +60,8 @@ pub struct Follower<'a> {
     pub committer: Committer<'a>,
     /// The standby's cluster id.
     id: u64,
+    /// Whether the operator has agreed to discard the cluster's own data.
+    is_forced: bool,
     shadows: Shadows,
     /// The last cut that the shadows have reached, unless they must be loaded.
     cut: Option<AppliedCut>,
@@ -96,6 +99,7 @@ impl<'a> Follower<'a> {
             archive,
             committer,
             id,
+            is_forced,
             shadows: shadows.unwrap_or_default(),
             cut,
             waiting: BTreeMap::new(),
@@ -133,6 +137,7 @@ impl<'a> Follower<'a> {
             match segment.map(|segment| (segment.manifest.time(), segment)) {
                 Some((None, _)) => next += 1,
                 Some((Some(time), segment)) if time <= due => {
+                    self.report_eventual_tables(&segment.manifest);
                     self.advance(segment).await?;
                     found = Instant::now();
                     listed.take_if(|_| time.0.saturating_add(BEHIND_MS) < due.min(now).0);
@@ -168,6 +173,12 @@ impl<'a> Follower<'a> {
         self.committer.cluster.status().send_modify(|status| status.newest = Some(time));
     }
 
+    fn report_eventual_tables(&self, manifest: &Manifest) {
+        let tables = manifest.eventual_tables().iter().filter(|_| manifest.writer.id != self.id);
+        let tables = tables.map(u8::from).collect();
+        self.committer.cluster.status().send_modify(|status| status.eventual_tables = tables);
+    }
+
     /// Applies everything up to the newest cut that is not later than `due`, and returns that cut.
     pub async fn catch_up(&mut self, due: Millis) -> Result<Manifest> {
         let mut manifest = self.archive.head().await?.ok_or_else(no_backup)?;
@@ -180,11 +191,16 @@ impl<'a> Follower<'a> {
                     .into(),
             ));
         }
-        let replaced_at = if manifest.writer.id == self.id {
-            Some(last)
-        } else {
-            manifest.writer.former.get(&self.id).copied()
-        };
+        let has_own_data = self.committer.stored.cut.is_none() && !self.committer.is_loading();
+        let replacement =
+            manifest.writer.former.get(&self.id).copied().filter(|_| manifest.writer.id != self.id);
+        // A load would then delete the only copy of a demoted primary's last writes.
+        if has_own_data && !self.is_forced && replacement.is_some_and(|one| !one.is_lossless) {
+            return Err(ArchiveError::Replaced);
+        }
+        let replaced_at =
+            replacement.map(|one| one.sequence).or((manifest.writer.id == self.id).then_some(last));
+        self.report_eventual_tables(&manifest);
         if !is_due(&manifest) {
             let oldest = self.archive.oldest_manifest(manifest.oldest, last).await?;
             if !is_due(&oldest) {
@@ -199,14 +215,17 @@ impl<'a> Follower<'a> {
         }
         let segment = self.archive.segment(manifest.newest.ok_or_else(no_backup)?.0).await?;
         let cut = segment.manifest.clone();
-        let has_eventual = cut.writer.id != self.id && cut.has_eventual_tables();
-        let status = self.committer.cluster.status();
-        status.send_modify(|status| status.has_eventual_tables = has_eventual);
         // A demoted primary keeps its own data until a cut of its successor is due.
-        let is_own = self.committer.stored.cut.is_none()
-            && !self.committer.is_loading()
+        let is_own = has_own_data
+            && !(self.is_forced && replacement.is_some())
             && (cut.writer.id == self.id
                 || due < Millis::LATEST && Some(cut.mark.sequence) < replaced_at);
+        // The primary of an archive that has lost its newest segments uses their numbers again.
+        self.cut.take_if(|applied| match applied.sequence.cmp(&cut.mark.sequence) {
+            Ordering::Less => false,
+            Ordering::Equal => Some(applied.time) != cut.time(),
+            Ordering::Greater => Some(applied.time) < cut.time(),
+        });
         if !is_own
             && self.committer.stored.access != ClientAccess::Open
             && self.cut.is_none_or(|applied| applied.sequence < cut.mark.sequence)

@@ -1,6 +1,7 @@
 //! Judges the archive and the cluster's role by the nodes' reports.
 
 use super::{HealthLevel, NodeObservation, numbered};
+use crate::layout::{ReplicationKind, TableLayout};
 use crate::status::NodeCondition;
 use quorate_base::archive::{ArchiveStatus, ClusterRole};
 
@@ -21,13 +22,16 @@ pub fn best_report<'a>(
     reports.into_iter().max_by_key(|one| (one.is_active, one.epoch, one.newest))
 }
 
-pub(super) fn judge(nodes: &[NodeObservation]) -> Option<ArchiveFinding> {
+pub(super) fn judge(layout: &[TableLayout], nodes: &[NodeObservation]) -> Option<ArchiveFinding> {
     const UNARCHIVED: Option<&str> = Some("recent writes are not in the archive");
     let status = best_report(nodes.iter().filter_map(|node| node.archive.as_ref()))?;
     let lacks_setting = |node: &&NodeObservation| {
         node.condition != NodeCondition::Missing && node.archive.is_none()
     };
     let unconfigured = Vec::from_iter(nodes.iter().filter(lacks_setting).map(|node| node.id));
+    let eventual = layout.iter().filter(|one| matches!(one.kind, ReplicationKind::Eventual { .. }));
+    let mut unfit = status.eventual_tables.clone();
+    unfit.retain(|table| !eventual.clone().any(|one| one.tables.contains(table)));
     let (level, problem, risk) = match status.role {
         ClusterRole::Fenced => (
             HealthLevel::Unavailable,
@@ -49,6 +53,14 @@ pub(super) fn judge(nodes: &[NodeObservation]) -> Option<ArchiveFinding> {
             HealthLevel::Degraded,
             "the standby is behind".into(),
             Some("this standby may lack the primary's recent writes"),
+        ),
+        ClusterRole::Standby if !unfit.is_empty() => (
+            HealthLevel::Degraded,
+            format!(
+                "{} must be eventual, as in the primary (see `quorate admin apply`)",
+                numbered("table", unfit)
+            ),
+            Some("this standby cannot be promoted"),
         ),
         _ if status.is_behind => {
             (HealthLevel::Degraded, "the archive is behind".into(), UNARCHIVED)

@@ -206,16 +206,7 @@ impl OpenArchive {
     pub(super) fn eventual_tables(&self) -> Result<(Millis, TableSet), Failure> {
         let Moment { time, manifest, .. } =
             self.run(async { History::read(&self.archive).await?.newest().await })?;
-        Ok((
-            time,
-            manifest
-                .chains
-                .0
-                .values()
-                .filter(|chain| chain.end.eventual.is_some())
-                .flat_map(|chain| chain.tables.iter())
-                .collect(),
-        ))
+        Ok((time, manifest.eventual_tables()))
     }
 
     /// Checks all retained objects. An error names the lost ones, and the last time that needs none
@@ -280,11 +271,12 @@ impl OpenArchive {
 }
 
 /// Prints the restorable range, and the periods in it that lost objects have taken with them.
-fn show_range(mut oldest: Millis, head: &Manifest) -> Result<(), Failure> {
+fn show_range(oldest: Option<Millis>, head: &Manifest) -> Result<(), Failure> {
+    let (cluster, newest) = (&head.cluster, oldest.and(head.last_restorable()));
+    let mut oldest = oldest.unwrap_or_default();
     if let Some(Damage { from: None, end: Some((_, end)), .. }) = head.damage.first() {
         oldest = oldest.max(*end);
     }
-    let (cluster, newest) = (&head.cluster, head.last_restorable());
     set_field("oldest_ms", newest.map(|_| oldest.0));
     set_field("newest_ms", newest.map(|newest| newest.0));
     let tables = head.chains.0.values().flat_map(|chain| chain.tables.iter()).collect();

@@ -192,6 +192,30 @@ impl Cluster {
         Ok(cluster)
     }
 
+    /// Fails unless every host of the URL is a member. Two sites accept the same login, so a URL
+    /// with hosts of both would otherwise select whichever site answers first.
+    pub(super) fn check_all_hosts(&self, login: &Login) -> Result<(), Failure> {
+        let endpoint = login.endpoint(None, None).map_err(usage)?;
+        let dialler = endpoint.login.dialler().map_err(usage)?;
+        let id = self.statuses().find_map(|status| status.cluster_id.as_ref());
+        for (host, client) in endpoint.addresses.iter().cloned() {
+            if endpoint.addresses.len() == 1
+                || self.nodes.iter().any(|node| (&node.host, node.client) == (&host, client))
+            {
+                continue;
+            }
+            let node = Node { host, client, dialler: dialler.clone(), ..Node::default() };
+            if !node.fetch_status().is_ok_and(|status| status.cluster_id.as_ref() == id) {
+                return Err(usage(format!(
+                    "nothing was changed, because {}:{client} may belong to another cluster than \
+                     the URL's other hosts: name the members of one cluster only",
+                    node.host
+                )));
+            }
+        }
+        Ok(())
+    }
+
     /// Queries all nodes at once, so that a frozen node does not delay the reports of the others.
     pub(super) fn refresh_statuses(&mut self) {
         blocking::for_each_at_once(&mut self.nodes, Node::refresh_status);

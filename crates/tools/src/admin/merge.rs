@@ -190,7 +190,7 @@ pub(super) fn remove_staging_keys(
     client: &mut RetryingClient<'_>,
     tables: TableSet,
 ) -> Result<(), Failure> {
-    let pattern = format!("{STAGING_PREFIX}*");
+    let pattern = format!("{STAGING_PREFIX}{}:[0-9]*", "[0-9a-f]".repeat(16));
     for table in tables.iter().map(|table| table.index() as u64) {
         // A late piece would otherwise recreate its staging key.
         fence::end_epoch(client, table)?;

@@ -175,6 +175,11 @@ pub(super) fn demote(mut cluster: Cluster, args: &DemoteArgs) -> Result<(), Fail
             next = plan(&cluster, state, command)?;
         }
     }
+    if next.role == ClusterRole::Demoting && has_eventual_tables(&cluster) {
+        output::eprint_line(
+            "note: `admin promote` will need --archive and any --key-file for the eventual tables",
+        );
+    }
     let site = describe(&cluster, state);
     if next != state {
         confirm(&match next.role {
@@ -368,15 +373,19 @@ impl PromoteArgs {
     }
 }
 
+fn has_eventual_tables(cluster: &Cluster) -> bool {
+    let tables = ClusterTables::of(cluster);
+    TableIndex::all().any(|table| tables.is_eventual(table))
+}
+
 /// Reads the eventual tables once before the takeover, so that a wrong option stops no primary.
 fn check_eventual_tables(
     cluster: &Cluster,
     state: RoleState,
     location: Option<&Location>,
 ) -> Result<(), Failure> {
-    let tables = ClusterTables::of(cluster);
-    if TableIndex::all().any(|table| tables.is_eventual(table))
-        || archive_report(cluster).is_some_and(|report| report.has_eventual_tables)
+    if has_eventual_tables(cluster)
+        || archive_report(cluster).is_some_and(|report| !report.eventual_tables.is_empty())
     {
         read_eventual_tables(cluster, state, location)?;
     }
