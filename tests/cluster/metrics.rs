@@ -160,6 +160,7 @@ fn assert_used_metrics_exist(samples: &Samples) {
     names.insert("quorate_certificate_expiry_timestamp_seconds");
     // Only a node with an archive has these. `operations.rs` checks them.
     names.extend(["quorate_archive_restorable_timestamp_seconds", "quorate_archive_gaps"]);
+    names.insert("quorate_archive_primary");
     for text in [ALERTS, DASHBOARD, RUNBOOKS, MONITORING] {
         let words = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
         let used: Vec<&str> = words
