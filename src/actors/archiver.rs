@@ -84,16 +84,26 @@ impl Archiver {
             (&self, KeyHasher::new(self.router.config().hash_seed()));
         let own = Identity { id: id.0, hash_seed: router.config().hash_seed() };
         let performer = |state| Performer { router, env, config, key, hasher, own, state };
-        tokio::join!(self.check_role(performer(router.role())), self.work(performer));
+        tokio::join!(self.check_role(performer), self.work(performer));
     }
 
     /// Lets this node's Sentinel offer the cluster, unless another one was promoted while the node
     /// was down. Applications would otherwise return to the old site until it is fenced.
-    async fn check_role(&self, performer: Performer<'_>) {
+    async fn check_role<'a>(&self, performer: impl Fn(RoleState) -> Performer<'a>) {
         let Some(sentinel) = &self.router.sentinel else { return };
-        if timeout(ROLE_CHECK_WAIT, performer.is_outdated()).await != Ok(Ok(true)) {
-            sentinel.do_send(RoleChecked);
+        let mut is_outdated = false;
+        while let Some(state) = Some(self.router.role()).filter(|state| state.role.is_primary()) {
+            let answer = timeout(ROLE_CHECK_WAIT, performer(state).is_outdated()).await;
+            // Without an answer the last one stands, unless the operator has forced a promotion.
+            if !answer.ok().and_then(|one| one.ok()).unwrap_or(is_outdated && !state.is_forced) {
+                break;
+            }
+            if !std::mem::replace(&mut is_outdated, true) {
+                log::warn!(target: "archive", "the archive names another site as the primary, so this node's Sentinel offers no master: see `admin status`");
+            }
+            sleep(RETRY).await;
         }
+        sentinel.do_send(RoleChecked);
     }
 
     /// Performs the duty of each role for as long as this node leads the catalog.

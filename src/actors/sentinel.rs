@@ -30,8 +30,8 @@ pub struct Sentinel {
     own: NodeId,
     availability: Availability,
     role: RoleState,
-    /// The role with which a primary has restarted, until [`RoleChecked`] arrives.
-    unchecked: Option<RoleState>,
+    /// Whether the node has started as a primary with an archive, and awaits [`RoleChecked`].
+    is_unchecked: bool,
     view: watch::Sender<Arc<SentinelView>>,
     /// The function that sends a report to a node.
     send: Option<SendReport>,
@@ -96,8 +96,7 @@ impl Sentinel {
             own,
             availability,
             role: map.role,
-            unchecked: Some(map.role)
-                .filter(|state| state.role.is_primary() && config.archive.is_some()),
+            is_unchecked: map.role.role.is_primary() && config.archive.is_some(),
             view: watch::Sender::new(Arc::new(view)),
             send: None,
             buckets: Vec::new(),
@@ -137,7 +136,7 @@ impl Sentinel {
 
     /// Publishes a view with the nodes' current availability, if it differs from the last one.
     fn update_view(&self, mut new: SentinelView) {
-        let is_unchecked = self.unchecked == Some(self.role);
+        let is_unchecked = self.is_unchecked && self.role.role.is_primary();
         new.offer = if is_unchecked { Offer::Nothing } else { Offer::of(self.role) };
         self.view.send_if_modified(|view| {
             for node in &mut new.nodes {
@@ -252,7 +251,7 @@ impl Handler<RoleChecked> for Sentinel {
     type Result = ();
 
     fn handle(&mut self, _: RoleChecked, _: &mut Context<Self>) {
-        self.unchecked = None;
+        self.is_unchecked = false;
         let view = SentinelView::clone(&self.view.borrow());
         self.update_view(view);
     }

@@ -120,7 +120,7 @@ impl Store for Directory {
                 return Err(ArchiveError::Unavailable("the upload has failed".into()));
             }
             if with_store(|state| state.capacity).is_some_and(|max| count(&self.root) >= max) {
-                return Err(ArchiveError::Full("no space is left".into()));
+                return Err(ArchiveError::Unavailable("no space is left".into()));
             }
             fs::create_dir_all(path.parent().unwrap()).unwrap();
             (!path.exists() || with_store(|state| state.overwrites))

@@ -111,7 +111,10 @@ impl Context {
 
     /// Returns whether a request to `node` may fail.
     pub fn may_fail(&self, node: u16) -> bool {
-        self.has_had_faults() || self.machines[usize::from(node) - 1].may_refuse_clients()
+        // A demotion closes all connections.
+        self.has_had_faults()
+            || self.plan.standby.is_some()
+            || self.machines[usize::from(node) - 1].may_refuse_clients()
     }
 
     async fn all_serving(&self) {

@@ -36,7 +36,12 @@ impl Rights {
 
     /// Returns whether `ACL SETUSER` is allowed, with which a user can give itself any permission.
     pub fn allow_changing_users(&self) -> bool {
-        let words = ArgvBuf::from_iter(["acl", "setuser", "name"]);
+        self.allow(&["acl", "setuser", "name"])
+    }
+
+    /// Returns whether a command without unusual arguments, such as `GET key`, is allowed.
+    pub(crate) fn allow(&self, command: &[&str]) -> bool {
+        let words = ArgvBuf::from_iter(command.iter().copied());
         spec::find(words.argv()).is_some_and(|spec| self.check(spec, words.argv()).is_ok())
     }
 

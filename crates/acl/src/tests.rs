@@ -87,6 +87,17 @@ fn open_primary_opens_only_a_standby_that_declares_no_password() {
 }
 
 #[test]
+fn default_user_without_rights_protects_either_site() {
+    let app = ("app", "on >a ~* +@all");
+    let powerless = after_start(&Users::default(), &[("default", "on nopass ~* -@all +ping"), app]);
+    assert!(!after_copy(&powerless, &Users::default()).are_open());
+
+    let standby = after_start(&Users::default(), &[("default", "off"), app]);
+    let primary = after_edit(&powerless, UsersEdit::Delete(ArgvBuf::from_iter(["app"])));
+    assert!(after_copy(&standby, &primary).get(b"app").is_none());
+}
+
+#[test]
 fn prefix_is_readable_only_if_all_its_keys_are() {
     let reads = |rules: &str| {
         User::parse(b"u", rules.as_bytes()).unwrap().rights().allow_reading_prefix(b"app:1")

@@ -322,13 +322,22 @@ impl Users {
     /// Replaces the users of a standby with those of its primary. The standby's declarations stay
     /// recorded as applied, so a restart does not bring back a user that the primary has removed.
     ///
-    /// A primary that needs no login must not open a standby whose files require one. Such a
-    /// standby keeps the users that it declares.
+    /// There are two exceptions, so that a primary without passwords neither opens a protected
+    /// standby nor locks its operators out:
+    ///
+    /// - If the primary's default user needs no password, a more restricted one in the standby's
+    ///   files stays.
+    /// - If that user can also read the primary's keys, the standby's other declared users stay.
     pub(super) fn follow(&mut self, primary: &Users) {
-        let needs_login = |users: &Users| users.authenticate(DEFAULT, None).is_none();
-        let declared =
-            self.declared.get(&LATEST).filter(|_| needs_login(self) && !needs_login(primary));
-        let is_own = |name: &[u8]| declared.is_some_and(|declared| declared.contains_key(name));
+        let declaration = |users: &Users| users.declared.get(&LATEST)?.get(DEFAULT).copied();
+        let is_restricted = self.authenticate(DEFAULT, None).is_none()
+            || !self.are_open() && declaration(self) != declaration(primary);
+        let anonymous = primary.authenticate(DEFAULT, None).filter(|_| is_restricted);
+        let is_public = anonymous.is_some_and(|user| user.rights().allow(&["get", "key"]));
+        let declared = self.declared.get(&LATEST).filter(|_| anonymous.is_some());
+        let is_own = |name: &[u8]| {
+            (is_public || name == DEFAULT) && declared.is_some_and(|all| all.contains_key(name))
+        };
         self.by_name.retain(|name, _| is_own(name));
         for (name, user) in primary.by_name.iter().filter(|(name, _)| !is_own(name)) {
             self.by_name.insert(name.clone(), user.clone());

@@ -77,7 +77,7 @@ pub struct ArchiverSetup {
 }
 
 /// Continues an archive after `head`, its newest manifest, whose writer must be this cluster.
-/// Returns once a demoted cluster has stored its last writes.
+/// Returns the number of the final segment, once a demoted cluster has stored its last writes.
 ///
 /// The store should [retry](crate::store::RetryingStore) by itself.
 ///
@@ -90,7 +90,7 @@ pub async fn run(
     source: &dyn Source,
     setup: &ArchiverSetup,
     status: &watch::Sender<ArchiveStatus>,
-) -> Result<()> {
+) -> Result<u64> {
     let (stored, mut draft) = (head.mark.sequence, head);
     draft.advance();
     draft.writer.is_final = false;
@@ -103,7 +103,6 @@ pub async fn run(
         status,
         started: (Instant::now(), draft.mark.uptime),
         stored: Cell::new(stored),
-        confirmed_at: Cell::new(Instant::now()),
         is_edited: Cell::new(false),
         is_listed: Cell::new(false),
         is_watching: Cell::new(false),
@@ -128,7 +127,7 @@ pub async fn run(
     );
     tokio::select! {
         biased;
-        finished = log.run() => finished,
+        finished = log.run() => finished.map(|()| archiver.stored.get()),
         Err(error) = others => Err(error),
     }
 }
@@ -145,8 +144,6 @@ struct Archiver<'a> {
     draft: RefCell<Manifest>,
     /// The number of the last stored segment.
     stored: Cell<u64>,
-    /// The last time at which the archive was up to date, or else the start of this archiver.
-    confirmed_at: Cell<Instant>,
     /// Whether the draft must be stored even if the cluster is idle.
     is_edited: Cell<bool>,
     /// Whether the objects of earlier archivers have been found to exist. Until then, the status
@@ -303,27 +300,7 @@ impl Archiver<'_> {
             if let Err(error) = self.expire(&mut cleaned).await {
                 log::warn!(target: "archive", "cannot delete old objects: {error}");
             }
-            // After two further cleanups, all earlier moments are deleted.
-            let limit = self.setup.retention + 3 * interval;
-            if self.status.borrow().is_full && self.confirmed_at.get().elapsed() > limit {
-                return self.start_over().await;
-            }
         }
-    }
-
-    /// Deletes the newest moment too, because it has expired and leaves no room for the snapshots
-    /// that would replace it. The next archiver finds the objects missing, and stores snapshots.
-    async fn start_over(&self) -> Result<Infallible> {
-        log::warn!(target: "archive", "the store has been full for longer than the retention: deleting its last restorable state, to start again from snapshots");
-        self.archive.check_location().await?;
-        // The last segment stays, because it names the writer.
-        let mut empty = Manifest::default();
-        empty.mark.sequence = self.stored.get();
-        retention::delete_before(self.archive, &empty).await?;
-        self.archive.delete_blobs(|_| true).await?;
-        // The waiting entries would only fill the store again.
-        self.source.scope().into_keys().for_each(|id| self.release(id, u64::MAX));
-        Err(ArchiveError::Unavailable(UPLOADING.into()))
     }
 
     /// Lets the replicas of a partition free the entries up to an index.
@@ -486,7 +463,6 @@ impl LogWriter<'_> {
             archiver.publish(&draft, None);
         } else if archiver.is_listed.get() && (has_work || !archiver.is_watching.get()) {
             draft.backlog.confirmed = time;
-            archiver.confirmed_at.set(Instant::now());
             archiver.status.send_modify(|status| status.problem = awaited);
             archiver.publish(&draft, Some(time));
         }

@@ -10,8 +10,6 @@ pub type Result<T> = std::result::Result<T, ArchiveError>;
 pub enum ArchiveError {
     /// The store or the temporary directory has failed. A retry may succeed.
     Unavailable(String),
-    /// The store has no room for an object. A retry may succeed.
-    Full(String),
     /// The named object does not exist.
     Missing(String),
     /// Another writer has created the named object.
@@ -43,9 +41,7 @@ impl ArchiveError {
 impl fmt::Display for ArchiveError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            ArchiveError::Unavailable(text)
-            | ArchiveError::Full(text)
-            | ArchiveError::Usage(text) => f.write_str(text),
+            ArchiveError::Unavailable(text) | ArchiveError::Usage(text) => f.write_str(text),
             ArchiveError::Unreadable(name, error) => write!(f, "{name} cannot be read: {error}"),
             ArchiveError::Replaced => f.write_str("another cluster has been promoted"),
             ArchiveError::Missing(name) => write!(f, "{name} is missing"),

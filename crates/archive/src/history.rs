@@ -113,8 +113,8 @@ impl<'a> History<'a> {
     }
 
     /// Returns the time of the oldest cut whose objects exist. Retention may have deleted more than
-    /// the newest manifest says, and on a full store even every cut.
-    pub async fn oldest_time(&self) -> Result<Option<Millis>> {
+    /// the newest manifest says.
+    pub async fn oldest_time(&self) -> Result<Millis> {
         let (archive, last) = (self.archive, self.head.mark.sequence);
         let first = archive.oldest_manifest(0, last).await?.mark.sequence;
         let snapshots = archive.store.list(SNAPSHOTS).await?;
@@ -124,14 +124,11 @@ impl<'a> History<'a> {
                 || blobs.any(|blob| !snapshots.contains(&blob.directory))
         };
         let mut oldest = self.oldest().await?;
-        if first == last && is_deleted(&self.head) {
-            return Ok(None);
-        }
         if is_deleted(&oldest) && !is_deleted(&self.head) {
             let deleted = archive.search(oldest, last, is_deleted).await?;
             oldest = archive.oldest_manifest(deleted.mark.sequence + 1, last).await?;
         }
-        Ok(Some(time_of(&oldest)))
+        Ok(time_of(&oldest))
     }
 
     /// Returns the newest readable manifest.

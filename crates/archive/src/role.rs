@@ -68,8 +68,8 @@ pub enum Outcome {
     Initialized,
     /// The cluster has begun, loaded or taken over the archive with this id.
     Found(u64),
-    /// The final cut is stored.
-    Demoted,
+    /// The final cut is stored, in the segment with this number.
+    Demoted(u64),
     /// Another cluster has been promoted.
     Replaced,
     /// The standby has no consistent state, or cannot use the archive. Its promotion must not wait
@@ -147,7 +147,8 @@ pub fn duty(state: RoleState) -> Duty {
 pub fn after(state: RoleState, outcome: Outcome) -> RoleState {
     let promotion = state.promotion;
     match outcome {
-        Outcome::Initialized | Outcome::Demoted | Outcome::Unfit => state.then(Standby),
+        Outcome::Initialized | Outcome::Unfit => state.then(Standby),
+        Outcome::Demoted(final_segment) => RoleState { final_segment, ..state.then(Standby) },
         Outcome::Found(id) => RoleState { archive: Some(id), promotion, ..state.then(state.role) },
         Outcome::Replaced => state.then(Fenced),
         Outcome::Opened { promotion, archive, remains } => RoleState {
@@ -178,7 +179,9 @@ pub fn request(state: RoleState, command: Command) -> std::result::Result<RoleSt
         (Command::Migrate, Migrating) => state,
         (Command::Migrate, Primary) if !state.is_forced => state.then(Migrating),
         (Command::Promote, Migrating) => state.then(Primary),
-        (Command::NewArchive, Primary | Migrating) => RoleState { archive: None, ..again },
+        (Command::NewArchive, Primary | Migrating) => {
+            RoleState { archive: None, final_segment: 0, ..again }
+        }
         (_, Migrating) => {
             return Err(
                 "`admin follow` is copying a server into the cluster: end that with `admin \
@@ -193,7 +196,7 @@ pub fn request(state: RoleState, command: Command) -> std::result::Result<RoleSt
             ..state.then(Promoting)
         },
         (Command::ForceDemotion, _) => {
-            RoleState { is_forced: true, archive: None, ..state.then(Standby) }
+            RoleState { is_forced: true, archive: None, final_segment: 0, ..state.then(Standby) }
         }
         (_, Fenced) => return Err(FENCED),
 
@@ -256,27 +259,34 @@ pub fn is_replaced(own: Identity, writer: &ArchiveWriter) -> bool {
     writer.id != own.id && writer.former.contains_key(&own.id)
 }
 
+/// Returns whether a former primary may replace its own data with that of the archive's writer.
+/// That writer must have begun with the final cut, and not with that of an earlier demotion.
+pub fn may_discard_data(state: RoleState, id: u64, writer: &ArchiveWriter) -> bool {
+    let replacement = writer.former.get(&id);
+    state.is_forced
+        || replacement.is_some_and(|one| one.is_lossless && one.sequence > state.final_segment)
+}
+
 /// Returns whether the Sentinels of a primary must not offer it, given the archive's newest
 /// manifest. Besides a replaced cluster, that is a site that has lost its disks after a switchover,
 /// and has formed again as an empty primary.
 pub fn is_outdated(state: RoleState, own: Identity, head: &Manifest) -> bool {
-    let is_other_site = head.hash_seed == own.hash_seed && head.writer.id != own.id;
-    let is_new = state.archive.is_none() && is_other_site && !head.writer.former.is_empty();
-    !state.is_forced && (is_new || is_replaced(own, &head.writer))
+    let has_sites = head.hash_seed == own.hash_seed && !head.writer.former.is_empty();
+    has_sites && head.writer.id != own.id && !may_replace(state, own, &head.writer)
 }
 
 /// Returns whether a cluster may take the archive over from another writer.
 ///
-/// A promotion deposes any writer. But if a forced promotion reaches the store late, a cluster that
-/// was promoted later still stays.
-///
-/// A primary deposes only a writer that has never heard of it. The archive has then lost the segment
-/// with its promotion, and the old primary is still running.
+/// A promotion deposes any writer. A cluster that already accepts writes deposes only one that was
+/// promoted earlier, and only in two cases: its forced promotion reaches the store late, or the
+/// archive has lost the segment with its promotion. The clocks thus decide only which site is
+/// fenced, and a fenced site keeps its data.
 pub fn may_replace(state: RoleState, own: Identity, writer: &ArchiveWriter) -> bool {
+    let is_later = state.promotion.is_some_and(|one| writer.promoted_at < one.promoted_at);
     match duty(state) {
         Duty::Promote | Duty::ForcePromotion => true,
-        Duty::TakeOver => state.promotion.is_some_and(|one| writer.promoted_at < one.promoted_at),
-        _ => state.archive.is_some() && !is_replaced(own, writer),
+        Duty::TakeOver => is_later,
+        _ => is_later && !is_replaced(own, writer),
     }
 }
 

@@ -26,6 +26,10 @@ pub(crate) const SNAPSHOTS: &str = "snapshots";
 /// another object can be read just after it.
 const READ_FAILURES_MAX: u32 = 10;
 
+/// The cluster never deletes its newest restorable state, even if that state fills the disk.
+const FULL_ADVICE: &str = "; if too few objects expire, add space, or empty the location and run \
+                           `admin new-archive`";
+
 /// A place for immutable objects, whose names are paths such as `log/7`. A failed request may still
 /// take effect.
 pub trait Store: Send + Sync {
@@ -47,9 +51,7 @@ impl RetryingStore {
     async fn retry<'a, T>(&self, request: impl Fn() -> BoxFuture<'a, Result<T>>) -> Result<T> {
         loop {
             match request().await {
-                Err(ArchiveError::Unavailable(problem) | ArchiveError::Full(problem)) => {
-                    self.pause(problem).await
-                }
+                Err(ArchiveError::Unavailable(problem)) => self.pause(problem).await,
                 result => return result,
             }
         }
@@ -63,15 +65,7 @@ impl RetryingStore {
 
 impl Store for RetryingStore {
     fn create<'a>(&'a self, name: &'a str, bytes: Bytes) -> BoxFuture<'a, Result<()>> {
-        Box::pin(self.retry(move || {
-            let request = self.0.create(name, bytes.clone());
-            Box::pin(async move {
-                let result = request.await;
-                let is_full = matches!(result, Err(ArchiveError::Full(_)));
-                self.1.send_modify(|status| status.is_full = is_full);
-                result
-            })
-        }))
+        Box::pin(self.retry(move || self.0.create(name, bytes.clone())))
     }
 
     fn get<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<Bytes>> {
@@ -268,7 +262,7 @@ impl Store for Objects {
                 }
                 create_private(&format!("{directory}/{child}"))
                     .and_then(|()| std::fs::File::open(directory)?.sync_all())
-                    .map_err(|error| classify(&error, format!("{directory}: {error}")))?;
+                    .map_err(|error| unavailable(&error, format!("{directory}: {error}")))?;
             }
             match self.store.put_opts(&self.path(name), bytes.into(), PutMode::Create.into()).await
             {
@@ -329,19 +323,17 @@ impl From<object_store::Error> for ArchiveError {
             Some((name.into_string().ok()?, value.into_string().ok()?))
         });
         let text = redact(&hide_variables(error.to_string(), variables));
-        classify(&error, Vec::from_iter(text.split_whitespace().take(100)).join(" "))
+        unavailable(&error, Vec::from_iter(text.split_whitespace().take(100)).join(" "))
     }
 }
 
 /// Returns the error for a failed request, which `text` describes.
-fn classify(error: &(dyn std::error::Error + 'static), text: String) -> ArchiveError {
+fn unavailable(error: &(dyn std::error::Error + 'static), text: String) -> ArchiveError {
     use std::io::ErrorKind::{QuotaExceeded, StorageFull};
     let causes = std::iter::successors(Some(error), |error| error.source());
     let mut kinds = causes.filter_map(|cause| Some(cause.downcast_ref::<std::io::Error>()?.kind()));
-    match kinds.any(|kind| matches!(kind, StorageFull | QuotaExceeded)) {
-        true => ArchiveError::Full(text),
-        false => ArchiveError::Unavailable(text),
-    }
+    let is_full = kinds.any(|kind| matches!(kind, StorageFull | QuotaExceeded));
+    ArchiveError::Unavailable(if is_full { text + FULL_ADVICE } else { text })
 }
 
 /// Replaces the value of each cloud variable that may hold a secret with the variable's name. The

@@ -28,8 +28,6 @@ pub struct ArchiveStatus {
     pub applied: Option<Millis>,
     /// The eventual tables that a standby has found in the archive. A promotion restores them.
     pub eventual_tables: Vec<u8>,
-    /// Whether the store has refused the last write for lack of space.
-    pub is_full: bool,
 }
 
 /// Whether a cluster writes its archive or follows it. The role is the only switch that makes a
@@ -94,6 +92,8 @@ pub struct RoleState {
     /// The id of the archive that the cluster has written or loaded. The cluster refuses a location
     /// without that archive, because an unmounted directory looks just like a new one.
     pub archive: Option<u64>,
+    /// The segment with the final cut of the cluster's last demotion in that archive, or 0.
+    pub final_segment: u64,
 }
 
 /// The state with which a promoted cluster has begun.
@@ -113,7 +113,7 @@ impl RoleState {
     #[must_use]
     pub fn then(self, role: ClusterRole) -> RoleState {
         let epoch = self.epoch.saturating_add(1);
-        RoleState { role, epoch, archive: self.archive, ..RoleState::default() }
+        RoleState { role, epoch, is_forced: false, promotion: None, ..self }
     }
 
     /// Returns whether the cluster is a standby that has yet to finish its first load.

@@ -161,7 +161,7 @@ impl Performer<'_> {
         let (archive, head) = self.open().await?;
         let Some(head) = head else { return self.begin_archive(&archive).await };
         if head.writer.id != self.own.id {
-            return self.take_over_again(&archive, self.now()).await;
+            return self.take_over_again(&archive).await;
         }
         if self.state.archive.is_none() {
             return Ok(Outcome::Found(archive.id()));
@@ -175,14 +175,13 @@ impl Performer<'_> {
                 16 << 10,
             ),
         };
-        archiver::run(&archive, head, self, &setup, self.status()).await.map(|()| Outcome::Demoted)
+        archiver::run(&archive, head, self, &setup, self.status()).await.map(Outcome::Demoted)
     }
 
     async fn follow(&self) -> Result<Outcome> {
         let committer = self.close().await?;
         let (archive, _) = self.open().await?;
-        let mut follower =
-            Follower::new(&archive, committer, self.own.id, self.state.is_forced).await?;
+        let mut follower = Follower::new(&archive, committer, self.own.id, self.state).await?;
         if self.state.archive.is_none() {
             follower.catch_up(follower.due(self.config.delay)).await?;
             return Ok(Outcome::Found(archive.id()));
@@ -196,7 +195,7 @@ impl Performer<'_> {
             opened => opened?.0,
         };
         let committer = self.close().await?;
-        let mut follower = match Follower::new(&archive, committer, self.own.id, false).await {
+        let mut follower = match Follower::new(&archive, committer, self.own.id, self.state).await {
             Err(ArchiveError::Usage(_)) => return Ok(Outcome::Unfit),
             follower => follower?,
         };
@@ -238,15 +237,15 @@ impl Performer<'_> {
     }
 
     async fn take_over_later(&self) -> Result<Outcome> {
-        let forced_at = self.state.promotion.unwrap_or_default().promoted_at;
         match self.open().await? {
             (archive, None) => self.begin_archive(&archive).await,
-            (archive, Some(_)) => self.take_over_again(&archive, forced_at).await,
+            (archive, Some(_)) => self.take_over_again(&archive).await,
         }
     }
 
     /// Takes over for a cluster that already accepts writes, unless the present writer stays.
-    async fn take_over_again(&self, archive: &Archive, promoted_at: Millis) -> Result<Outcome> {
+    async fn take_over_again(&self, archive: &Archive) -> Result<Outcome> {
+        let promoted_at = self.state.promotion.unwrap_or_default().promoted_at;
         let is_writer = self.take_over(archive, Some(promoted_at)).await?.id == self.own.id;
         Ok(if is_writer { Outcome::Found(archive.id()) } else { Outcome::Replaced })
     }

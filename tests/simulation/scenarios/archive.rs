@@ -809,7 +809,7 @@ fn full_store_recovers_once_objects_have_expired() {
 }
 
 #[test]
-fn store_that_is_full_before_its_first_snapshot_starts_over_after_the_retention() {
+fn full_store_keeps_its_only_restorable_state_until_the_operator_starts_over() {
     let setup = Setup::new().nodes(1).with("archive: { url: a, retention: 20s }");
     setup.with("partitions: 1").run(|cluster| {
         with_store(|store| store.capacity = Some(9));
@@ -817,16 +817,16 @@ fn store_that_is_full_before_its_first_snapshot_starts_over_after_the_retention(
             cluster.call(1, "INCR n");
             cluster.advance(seconds(1));
         }
-        cluster.advance(seconds(15));
+        cluster.advance(seconds(60));
         cluster.admin_fails("status", "no space is left");
         cluster.admin(&command("verify-backup", ""));
-        cluster.wait_for_log(1, &["full for longer than the retention"]);
-        cluster.wait_for("the archive is up to date", TIMEOUT, || cluster.try_admin("status").ok());
-        let newest = archived(cluster);
-        with_store(|store| store.capacity = None);
-        assert_eq!(cluster.admin(&command("history", "")).matches("cannot be restored").count(), 1);
-        cluster.admin(&command("restore", &format!("{newest} --db 0 --map-db 0:9")));
-        assert_eq!(cluster.connect_to_table(1, 9).call("GET n"), "\"8\"");
+        // The segment that waits for space arrives in the emptied location.
+        for _ in 0..2 {
+            let _ = fs::remove_dir_all(directory("a"));
+            cluster.advance(seconds(2));
+        }
+        cluster.admin("new-archive");
+        assert!(cluster.admin(&command("verify-backup", "")).contains("intact: 1 keys"));
     });
 }
 

@@ -1044,6 +1044,23 @@ fn demoted_site_keeps_its_data_if_its_successor_lacks_writes() {
 }
 
 #[test]
+fn demoted_site_keeps_its_data_if_the_archive_returns_to_an_earlier_primary() {
+    on_two_nodes(|_, east, west| {
+        let before = segments();
+        east.tool().admin("demote");
+        west.tool().admin("promote");
+        west.call("SET precious 1");
+        west.tool().admin("demote");
+        for sequence in before..segments() {
+            fs::remove_file(directory("a").join(segment_name(sequence))).unwrap();
+        }
+        west.wait_status(|status| status.role == ClusterRole::Fenced);
+        let saved = west.tool().admin(&format!("backup {}", directory("saved").display()));
+        assert!(saved.contains("backed up 2 keys"), "{saved}");
+    });
+}
+
+#[test]
 fn promotion_below_the_old_primarys_next_segment_still_fences_it() {
     on_two_nodes(|_, east, west| {
         (0..12).for_each(|_| west.catch_up(east));
@@ -1064,6 +1081,7 @@ fn site_that_returns_without_its_disks_is_not_offered() {
         west.tool().admin("promote");
         east.restart();
         east.wait_problem("belongs to another cluster");
+        east.tool().admin_fails("demote --timeout 3s", "nothing was changed");
         cluster.advance(seconds(5));
         assert_eq!(east.offer(), (false, 0));
         east.tool().admin("demote --force");

@@ -24,7 +24,7 @@ fn switchover_and_back_keeps_the_archive() {
     let mut now = state(Primary, Some(7));
     let mut duties = Vec::new();
     for (command, outcome) in
-        [(Command::Demote, Outcome::Demoted), (Command::Promote, opened(None))]
+        [(Command::Demote, Outcome::Demoted(9)), (Command::Promote, opened(None))]
     {
         now = request(now, command).unwrap();
         assert_eq!(request(now, command), Ok(now), "a repeated command changes nothing");
@@ -74,15 +74,34 @@ fn forced_promotion_takes_over_later_unless_a_later_one_has() {
 }
 
 #[test]
-fn primary_deposes_only_a_writer_that_has_missed_its_promotion() {
-    let mut head = location(2).head.unwrap();
-    assert!(may_replace(state(Primary, Some(7)), OWN, &head.writer));
-    assert!(!is_outdated(state(Primary, None), OWN, &head));
-    head.writer.former.insert(OWN.id, Replacement { sequence: 4, is_lossless: true });
-    for role in [Primary, Demoting, Resuming] {
-        assert!(!may_replace(state(role, Some(7)), OWN, &head.writer));
+fn primary_deposes_only_an_earlier_writer_that_has_missed_its_promotion() {
+    let promotion = Some(Promotion { promoted_at: Millis(20), ..Promotion::default() });
+    let primary = RoleState { promotion, ..state(Primary, Some(7)) };
+    let replacement = Replacement { sequence: 4, is_lossless: true };
+    for (ms, replaced, stays) in [(10, 3, true), (30, 3, false), (10, OWN.id, false)] {
+        let mut head = location(2).head.unwrap();
+        (head.writer.promoted_at, head.writer.former) =
+            (Millis(ms), [(replaced, replacement)].into());
+        assert_eq!(may_replace(primary, OWN, &head.writer), stays);
+        assert_eq!(is_outdated(primary, OWN, &head), !stays);
+        assert!(is_outdated(state(Primary, None), OWN, &head));
     }
-    assert!(is_outdated(state(Primary, None), Identity { id: 3, ..OWN }, &head));
+    assert!(!is_outdated(state(Primary, None), OWN, &location(2).head.unwrap()));
+}
+
+#[test]
+fn demoted_cluster_discards_its_data_only_after_a_lossless_promotion_from_its_final_cut() {
+    let demoted = after(state(Demoting, Some(7)), Outcome::Demoted(9));
+    let discards = |state, replacement: Option<(u64, bool)>| {
+        let former =
+            replacement.map(|(sequence, is_lossless)| (1, Replacement { sequence, is_lossless }));
+        let writer =
+            ArchiveWriter { former: former.into_iter().collect(), ..ArchiveWriter::default() };
+        may_discard_data(state, 1, &writer)
+    };
+    let cases = [Some((10, true)), Some((10, false)), Some((4, true)), None];
+    assert_eq!(cases.map(|case| discards(demoted, case)), [true, false, false, false]);
+    assert!(discards(request(demoted, Command::ForceDemotion).unwrap(), None));
 }
 
 #[test]

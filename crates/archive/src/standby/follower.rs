@@ -16,6 +16,8 @@ use crate::archive::{Archive, no_backup};
 use crate::error::{ArchiveError, Result};
 use crate::manifest::{ArchiveWriter, Base, Catalog, Chain, Manifest, Segment};
 use crate::replay::READ_AHEAD;
+use crate::role::may_discard_data;
+use quorate_base::archive::RoleState;
 use quorate_batch::Batch;
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -60,8 +62,7 @@ pub struct Follower<'a> {
     pub committer: Committer<'a>,
     /// The standby's cluster id.
     id: u64,
-    /// Whether the operator has agreed to discard the cluster's own data.
-    is_forced: bool,
+    state: RoleState,
     shadows: Shadows,
     /// The last cut that the shadows have reached, unless they must be loaded.
     cut: Option<AppliedCut>,
@@ -75,17 +76,17 @@ pub struct Follower<'a> {
 }
 
 impl<'a> Follower<'a> {
-    /// Continues from the checkpoint. If it `is_forced`, it starts with a load instead.
+    /// Continues from the checkpoint. After a forced demotion, it starts with a load instead.
     pub async fn new(
         archive: &'a Archive,
         committer: Committer<'a>,
         id: u64,
-        is_forced: bool,
+        state: RoleState,
     ) -> Result<Follower<'a>> {
         let mut cut = committer
             .stored
             .cut
-            .filter(|_| !is_forced || committer.stored.epoch == committer.epoch);
+            .filter(|_| !state.is_forced || committer.stored.epoch == committer.epoch);
         if cut.is_some_and(|cut| cut.archive != archive.codec.id) {
             return Err(ArchiveError::Usage(
                 "the standby's data is from another archive: correct archive.url, or delete the \
@@ -99,7 +100,7 @@ impl<'a> Follower<'a> {
             archive,
             committer,
             id,
-            is_forced,
+            state,
             shadows: shadows.unwrap_or_default(),
             cut,
             waiting: BTreeMap::new(),
@@ -195,7 +196,10 @@ impl<'a> Follower<'a> {
         let replacement =
             manifest.writer.former.get(&self.id).copied().filter(|_| manifest.writer.id != self.id);
         // A load would then delete the only copy of a demoted primary's last writes.
-        if has_own_data && !self.is_forced && replacement.is_some_and(|one| !one.is_lossless) {
+        if has_own_data
+            && manifest.writer.id != self.id
+            && !may_discard_data(self.state, self.id, &manifest.writer)
+        {
             return Err(ArchiveError::Replaced);
         }
         let replaced_at =
@@ -217,7 +221,7 @@ impl<'a> Follower<'a> {
         let cut = segment.manifest.clone();
         // A demoted primary keeps its own data until a cut of its successor is due.
         let is_own = has_own_data
-            && !(self.is_forced && replacement.is_some())
+            && !(self.state.is_forced && replacement.is_some())
             && (cut.writer.id == self.id
                 || due < Millis::LATEST && Some(cut.mark.sequence) < replaced_at);
         // The primary of an archive that has lost its newest segments uses their numbers again.

@@ -271,9 +271,8 @@ impl OpenArchive {
 }
 
 /// Prints the restorable range, and the periods in it that lost objects have taken with them.
-fn show_range(oldest: Option<Millis>, head: &Manifest) -> Result<(), Failure> {
-    let (cluster, newest) = (&head.cluster, oldest.and(head.last_restorable()));
-    let mut oldest = oldest.unwrap_or_default();
+fn show_range(mut oldest: Millis, head: &Manifest) -> Result<(), Failure> {
+    let (cluster, newest) = (&head.cluster, head.last_restorable());
     if let Some(Damage { from: None, end: Some((_, end)), .. }) = head.damage.first() {
         oldest = oldest.max(*end);
     }
