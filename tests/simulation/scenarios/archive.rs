@@ -224,19 +224,19 @@ fn parent_deleted_during_an_outage_does_not_stand_in_for_its_children() {
         cluster.admin("partitions split 0");
         write_filler(cluster, 100, 10);
         archived(cluster);
-        with_store(|store| store.is_down = true);
+        // Without the setting, no entries wait for the archive, so nothing keeps the parent.
+        let (recent, yaml) = (status(cluster).newest.unwrap().0 + 30_000, cluster.yaml());
+        let restart = |yaml: &str| {
+            cluster.set_yaml(yaml);
+            cluster.kill_all(&[1, 2, 3]);
+            cluster.start_all();
+        };
+        restart(&yaml.replace(ARCHIVE, ""));
         write_filler(cluster, 101, 10);
-        cluster.advance(seconds(2));
         cluster.admin("partitions split 2");
         write_filler(cluster, 200, 10);
-        let recent = status(cluster).newest.unwrap().0 + 60_000;
-        // A node that restarts from a snapshot no longer keeps the parent for its entries.
-        cluster.admin("snapshot");
-        cluster.advance(seconds(2));
-        cluster.kill_all(&[1, 2, 3]);
-        cluster.start_all();
-        cluster.advance(seconds(90));
-        with_store(|store| store.is_down = false);
+        cluster.advance(seconds(40));
+        restart(&yaml);
         let first = cluster.wait_for("the archive catches up", TIMEOUT, || {
             status(cluster).newest.filter(|time| time.0 > recent)
         });

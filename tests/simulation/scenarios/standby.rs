@@ -463,6 +463,8 @@ fn write_that_has_passed_its_session_cannot_follow_the_last_cut() {
             clients[2].send("EVAL return(redis.call('incr','a')) 1 a");
             cluster.advance(ms(20));
             cluster.after(ms(1_600), Cluster::heal);
+            // The tool's check of the archive would outlast the stall.
+            cluster.request_role(&[leader], Command::Demote);
             primary.tool().admin("demote");
             cluster.advance(seconds(2));
             assert!(standby.tool().admin("promote").contains("no write is lost"));
