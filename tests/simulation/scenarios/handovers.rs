@@ -89,6 +89,8 @@ fn new_leader_does_not_wait_for_the_clients_of_a_failed_node() {
 #[test]
 fn children_of_a_split_or_merge_wait_for_the_clients_of_a_slow_node() {
     Setup::elastic().nodes(4).with(PATIENT).detects(Rule::NewLeadersCallTheRoll).run(|cluster| {
+        // The balancer would otherwise give the slow node a replica of a child, during the merge.
+        cluster.admin("moves pause");
         for _change in ["split", "merge"] {
             let (parents, map) = (partitions(cluster), cluster.map(1));
             let holds =
