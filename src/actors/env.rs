@@ -9,6 +9,10 @@ use quorate_base::ids::{Millis, Now};
 use std::path::Path;
 use std::path::PathBuf;
 
+/// A function that opens the object store with a URL. It creates a missing directory only if it
+/// `may_create`, because a lost mount must not look like a new archive.
+pub type OpenStore = fn(url: &str, may_create: bool) -> Result<Box<dyn Store>, ArchiveError>;
+
 /// The process environment of a node: clocks and hooks that tests can replace.
 #[derive(Clone, Copy, Debug)]
 pub struct NodeEnv {
@@ -26,8 +30,8 @@ pub struct NodeEnv {
     /// Returns the directory for large temporary files, given the data directory. `None` is
     /// `TMPDIR`.
     pub scratch_directory: fn(PathBuf) -> Option<PathBuf>,
-    /// Opens the object store with this URL for writing.
-    pub open_store: fn(url: &str, may_create: bool) -> Result<Box<dyn Store>, ArchiveError>,
+    /// Opens the archive's store.
+    pub open_store: OpenStore,
     /// The wall-clock time at which the node started.
     pub started: Millis,
     /// The id of the process, for `INFO`.

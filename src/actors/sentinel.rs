@@ -12,7 +12,7 @@ use quorate_cluster::availability::{
     Availability, AvailabilityEvent, AvailabilityReport, HostSet, REDIAL_MAX,
 };
 use quorate_cluster::map::{ClusterMap, MemberState};
-use quorate_commands::sentinel::{Offer, SentinelNode, SentinelView};
+use quorate_commands::sentinel::{SentinelNode, SentinelView, SiteOffer};
 use quorate_config::{Config, Node};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -84,7 +84,7 @@ impl Sentinel {
         let nodes = config.nodes().iter().map(advertised).collect();
         let view = SentinelView {
             name: config.sentinel_master.clone(),
-            offer: Offer::Nothing,
+            offer: SiteOffer::Nothing,
             own,
             quorum,
             nodes,
@@ -137,7 +137,7 @@ impl Sentinel {
     /// Publishes a view with the nodes' current availability, if it differs from the last one.
     fn update_view(&self, mut new: SentinelView) {
         let is_unchecked = self.is_unchecked && self.role.role.is_primary();
-        new.offer = if is_unchecked { Offer::Nothing } else { Offer::of(self.role) };
+        new.offer = if is_unchecked { SiteOffer::Nothing } else { SiteOffer::of(self.role) };
         self.view.send_if_modified(|view| {
             for node in &mut new.nodes {
                 let report = self.availability.report(node.id);

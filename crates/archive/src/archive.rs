@@ -4,17 +4,13 @@ use crate::codec::{ArchiveKey, Blocks, Codec};
 use crate::error::{ArchiveError, Result};
 use crate::manifest::{Blob, Manifest, Segment};
 use crate::source::encode;
-use crate::store::{LOG, SNAPSHOTS, Store};
+use crate::store::{LOG, OWNER, SNAPSHOTS, Store};
 use bytes::Bytes;
 use quorate_base::ids::PartitionId;
 use quorate_base::rules::{Rule, enabled};
 use quorate_partition::tail::LogRun;
 use rmp_serde::decode::Error as DecodeError;
 use std::collections::BTreeSet;
-
-/// The object whose envelope has the archive's id, and whose content is the id of the cluster that
-/// has created it. Its presence shows that a request has reached the right place.
-pub(crate) const OWNER: &str = "owner";
 
 /// The object with which a node checks that the store refuses to overwrite objects.
 const PROBE: &str = "probe";
@@ -203,7 +199,7 @@ impl Archive {
             self.store.delete(&[OWNER.into()]).await?;
         }
         self.claim(creator).await?;
-        // The mount may have gone meanwhile, and the mark would then vouch for the mount point.
+        // The mount may have gone meanwhile, and the mount point would then pass for the archive.
         if let Some(head) = found.head.as_ref().filter(|_| found.is_established)
             && !self.has_history(head).await?
         {

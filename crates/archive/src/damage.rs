@@ -13,9 +13,8 @@
 //! does no I/O.
 
 use crate::archive::{number_of, segment_name};
-use crate::manifest::{Base, Chain, Manifest};
+use crate::manifest::{Base, Chain, Damage, Manifest};
 use quorate_base::ids::Millis;
-use serde::{Deserialize, Serialize};
 
 /// The number of periods in a manifest. Beyond it, the two oldest are joined.
 const PERIODS_MAX: usize = 16;
@@ -27,19 +26,6 @@ pub(crate) enum LostObject {
     Segment(u64),
     /// A part of the snapshot in this directory.
     Snapshot(String),
-}
-
-/// A period whose cuts need a lost object.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Damage {
-    /// The name of the first object that was found to be lost.
-    pub object: String,
-    /// The first segment that may need the object.
-    pub(crate) first: u64,
-    /// The time of the last restorable cut before the period, if there is one.
-    pub from: Option<Millis>,
-    /// The segment and the time of the first restorable cut after the period, once there is one.
-    pub end: Option<(u64, Millis)>,
 }
 
 impl LostObject {

@@ -10,7 +10,6 @@
 //!                                                                  └─▶ partition 2    entries 1..4
 //! ```
 
-use crate::damage::Damage;
 use crate::landmarks::{Landmark, LandmarkFinder};
 use crate::source::Scope;
 use quorate_base::ids::{Millis, PartitionId, TableIndex, TableSet};
@@ -185,6 +184,19 @@ impl Backlog {
             is_switchover,
         })
     }
+}
+
+/// A period whose cuts need a lost object. [`crate::damage`] maintains them.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Damage {
+    /// The name of the first object that was found to be lost.
+    pub object: String,
+    /// The first segment that may need the object.
+    pub(crate) first: u64,
+    /// The time of the last restorable cut before the period, if there is one.
+    pub from: Option<Millis>,
+    /// The segment and the time of the first restorable cut after the period, once there is one.
+    pub end: Option<(u64, Millis)>,
 }
 
 /// The notable changes between two cuts.

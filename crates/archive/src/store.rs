@@ -1,6 +1,5 @@
 //! Object storage. This is the only user of the `object_store` crate.
 
-use crate::archive::OWNER;
 use crate::error::{ArchiveError, Result};
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -21,6 +20,10 @@ use tokio::sync::watch;
 pub(crate) const LOG: &str = "log";
 /// The directory of the snapshots.
 pub(crate) const SNAPSHOTS: &str = "snapshots";
+
+/// The object whose envelope has the archive's id, and whose content is the id of the cluster that
+/// has created it. Its presence shows that a request has reached the right place.
+pub(crate) const OWNER: &str = "owner";
 
 /// The number of failures in a row after which an object counts as unreadable. Each counts only if
 /// another object can be read just after it.

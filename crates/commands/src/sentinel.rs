@@ -89,7 +89,7 @@ pub struct SentinelView {
     /// The master name that clients ask for.
     pub name: String,
     /// The use that clients can make of the cluster.
-    pub offer: Offer,
+    pub offer: SiteOffer,
     /// The node that runs this Sentinel.
     pub own: NodeId,
     /// The number of nodes that an available node reaches, including itself.
@@ -103,7 +103,7 @@ pub struct SentinelView {
 
 /// The role in which a Sentinel offers the nodes of its cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Offer {
+pub enum SiteOffer {
     /// The cluster is the primary.
     Master,
     /// The cluster serves only reads.
@@ -112,13 +112,13 @@ pub enum Offer {
     Nothing,
 }
 
-impl Offer {
+impl SiteOffer {
     /// Returns the offer of a cluster with this role.
-    pub fn of(state: RoleState) -> Offer {
+    pub fn of(state: RoleState) -> SiteOffer {
         match (state.role.is_primary(), state.serves_reads()) {
-            (true, _) => Offer::Master,
-            (_, true) => Offer::Replicas,
-            _ => Offer::Nothing,
+            (true, _) => SiteOffer::Master,
+            (_, true) => SiteOffer::Replicas,
+            _ => SiteOffer::Nothing,
         }
     }
 }
@@ -241,8 +241,8 @@ impl SentinelConnection {
     pub fn publish_changes(&mut self, view: &SentinelView, client: &Client, reply: &mut Reply<'_>) {
         let (name, master) = (&view.name, view.master(client));
         let args = |node: &SentinelNode| format!("{} {}", node.host, node.port_for(client));
-        if view.offer != Offer::Master {
-            self.is_elsewhere |= view.offer == Offer::Replicas;
+        if view.offer != SiteOffer::Master {
+            self.is_elsewhere |= view.offer == SiteOffer::Replicas;
             self.available.clear();
             self.masters.clear();
             return self.unswitched.clear();
@@ -379,14 +379,14 @@ impl SentinelView {
             "masters" => write_instances(&[self.describe_master(master, client, replicas)], reply),
             "get-master-addr-by-name" if !is_known => reply.nil_array(),
             _ if !is_known => reply.error("ERR No such master with that name"),
-            "master" if self.offer == Offer::Master => {
+            "master" if self.offer == SiteOffer::Master => {
                 write_instance(&self.describe_master(master, client, replicas), reply)
             }
             "ckquorum" if !master.is_available => reply.error(NO_QUORUM),
             // This includes `SENTINELS`: node-redis ignores the other Sentinels for as long as the
             // first one answers all of its questions, even if the master is flagged as down.
             _ if !master.is_available => return SentinelAction::Close,
-            "master" | "get-master-addr-by-name" if self.offer != Offer::Master => {
+            "master" | "get-master-addr-by-name" if self.offer != SiteOffer::Master => {
                 return SentinelAction::Close;
             }
             "get-master-addr-by-name" => {
@@ -394,7 +394,7 @@ impl SentinelView {
                 reply.bulk(master.host.as_bytes());
                 reply.bulk(master.port_for(client).to_string().as_bytes());
             }
-            "replicas" | "slaves" if wants_standby && self.offer == Offer::Replicas => {
+            "replicas" | "slaves" if wants_standby && self.offer == SiteOffer::Replicas => {
                 write_instances(&self.describe_replicas(client), reply)
             }
             "replicas" | "slaves" => reply.array(0),
@@ -418,7 +418,7 @@ impl SentinelView {
         client: &Client,
         replicas: usize,
     ) -> InstanceFields {
-        let (port, is_offered) = (master.port_for(client), self.offer == Offer::Master);
+        let (port, is_offered) = (master.port_for(client), self.offer == SiteOffer::Master);
         let mut fields = master.describe(self.name.clone(), port, "master", is_offered);
         fields.extend([
             ("role-reported", "master".to_owned()),
@@ -448,7 +448,7 @@ impl SentinelView {
              # Sentinel\r\nsentinel_masters:1\r\n\
              master0:name={},status={},address={},slaves={replicas},sentinels={}\r\n",
             self.name,
-            if master.is_available && self.offer == Offer::Master { "ok" } else { "sdown" },
+            if master.is_available && self.offer == SiteOffer::Master { "ok" } else { "sdown" },
             address(&master.host, master.port_for(client)),
             self.sentinels().count() + 1,
         )

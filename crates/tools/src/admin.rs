@@ -351,7 +351,9 @@ fn serve(admin: &Admin, recover: Recover) -> Result<(), Failure> {
         AdminCommand::History { location, count } => location.open()?.show_history(*count),
         AdminCommand::Compare(options) => compare::run(&cluster()?, options),
         AdminCommand::Restore(args) => args.verify()?.restore(&cluster()?, args),
-        AdminCommand::Promote(args) => roles::promote(cluster()?, args, admin.config.as_deref()),
+        AdminCommand::Promote(args) => {
+            roles::promote(cluster()?, args, admin.config.as_deref(), follow::abandon)
+        }
         AdminCommand::Demote(args) => roles::demote(cluster()?, args),
         AdminCommand::NewArchive { timeout } => roles::new_archive(cluster()?, *timeout),
         AdminCommand::Import(import) => import.run(cluster()),

@@ -13,9 +13,9 @@
 
 use super::Archiver;
 use crate::archive::segment_name;
-use crate::damage::{Damage, LostObject};
+use crate::damage::LostObject;
 use crate::error::Result;
-use crate::manifest::{Chain, Manifest};
+use crate::manifest::{Chain, Damage, Manifest};
 use quorate_base::ids::Millis;
 use std::collections::BTreeSet;
 use std::convert::Infallible;

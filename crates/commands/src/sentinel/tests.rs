@@ -17,7 +17,7 @@ fn view(own: u16, available: &[u16]) -> SentinelView {
     let nodes = (1..=3).map(node).collect();
     SentinelView {
         name: "m".into(),
-        offer: Offer::Master,
+        offer: SiteOffer::Master,
         own: NodeId(own),
         quorum: 2,
         nodes,

@@ -1,18 +1,10 @@
 //! Judges the archive and the cluster's role by the nodes' reports.
 
-use super::{HealthLevel, NodeObservation, numbered};
+use super::findings::{ArchiveFinding, HealthLevel, NodeObservation};
+use super::sentence::numbered;
 use crate::layout::{ReplicationKind, TableLayout};
 use crate::status::NodeCondition;
 use quorate_base::archive::{ArchiveStatus, ClusterRole};
-
-/// A reason why a cluster does not protect its data, or does not serve it, as its role requires.
-pub(super) struct ArchiveFinding {
-    /// The best level that the cluster can have.
-    pub(super) level: HealthLevel,
-    pub(super) problem: String,
-    /// The reason why data is at risk, if it is.
-    pub(super) risk: Option<&'static str>,
-}
 
 /// Returns the report that describes the cluster: that of the node which works on the archive, if
 /// it has responded. A deposed node may report an earlier role, or an earlier time.

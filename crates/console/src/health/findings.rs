@@ -1,6 +1,5 @@
 //! Judges each range of keys by the reports of its replicas, and combines the results by table.
 
-use super::archive::ArchiveFinding;
 use crate::layout::{ReplicaPlace, ReplicationKind, TableLayout};
 use crate::status::{NodeCondition, NodeStatus, ReplicaStatus};
 use quorate_base::archive::ArchiveStatus;
@@ -66,6 +65,15 @@ pub(super) enum DataRisk {
     FewCopies,
     /// The replicas differ, so a failover may change the data.
     Diverged,
+}
+
+/// A reason why a cluster does not protect its data, or does not serve it, as its role requires.
+pub(super) struct ArchiveFinding {
+    /// The best level that the cluster can have.
+    pub(super) level: HealthLevel,
+    pub(super) problem: String,
+    /// The reason why data is at risk, if it is.
+    pub(super) risk: Option<&'static str>,
 }
 
 /// The state of one range of keys.

@@ -8,18 +8,18 @@ use super::dialogue::confirm;
 use super::restore::{RestoreArgs, Verified, count_keys};
 use super::retry::RetryingClient;
 use super::selection::Selection;
+use super::status::{archive_report, describe_archive};
 use super::tables::ClusterTables;
-use super::{Cluster, Node, call, follow, show};
+use super::{Cluster, Node, call, show};
 use crate::output::{self, Failure, FailureKind, Reword};
 use clap::Args;
 use quorate_archive::role::{Command, FENCED, request};
 use quorate_archive::source::scope;
-use quorate_base::archive::{ArchiveStatus, ClusterRole, RoleState};
+use quorate_base::archive::{ClusterRole, RoleState};
 use quorate_base::ids::{Millis, TableIndex, TableSet};
 use quorate_cluster::map::edit::MapEdit;
 use quorate_config::duration::parse_duration;
 use quorate_config::{Config, host_and_port};
-use quorate_console::health::best_report;
 use quorate_logging::time;
 use quorate_resp::Value;
 use quorate_transport::socket::blocking;
@@ -70,11 +70,13 @@ pub(super) struct DemoteArgs {
     timeout: Duration,
 }
 
-/// Runs `admin promote`. `file` is the configuration file, if there is one.
+/// Runs `admin promote`. `file` is the configuration file, if there is one. `abandon` ends a
+/// migration.
 pub(super) fn promote(
     mut cluster: Cluster,
     args: &PromoteArgs,
     file: Option<&Path>,
+    abandon: fn(&Cluster, Duration) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
     let state = role(&cluster)?;
     let next =
@@ -82,7 +84,7 @@ pub(super) fn promote(
     let site = describe(&cluster, state);
     if state.role == ClusterRole::Migrating {
         confirm(&format!("abandon the migration into {site}, and let clients write"))?;
-        follow::abandon(&cluster, args.timeout)?;
+        abandon(&cluster, args.timeout)?;
         return show("the migration is abandoned: clients may write, and keys expire again");
     }
     let location = args.location(file);
@@ -252,11 +254,6 @@ fn describe(cluster: &Cluster, state: RoleState) -> String {
     format!("the {} cluster '{}' at {}", state.role, cluster.name, addresses.join(", "))
 }
 
-/// Returns the cluster's report on its archive, if it has one.
-pub(super) fn archive_report(cluster: &Cluster) -> Option<&ArchiveStatus> {
-    best_report(cluster.statuses().filter_map(|status| status.own.archive.as_ref()))
-}
-
 /// Waits until a role after `before` has stored a restorable cut. An older report would not do,
 /// because an idle cluster notices an outage of its store only after seconds.
 fn wait_for_archive(
@@ -348,9 +345,7 @@ fn wait(cluster: &mut Cluster, timeout: Duration, advice: &str) -> Result<RoleSt
         }
         if printed.elapsed() >= PROGRESS_INTERVAL {
             cluster.refresh_statuses();
-            super::status::describe_archive(cluster)
-                .iter()
-                .for_each(|line| output::eprint_line(line.trim()));
+            describe_archive(cluster).iter().for_each(|line| output::eprint_line(line.trim()));
             printed = Instant::now();
         }
         blocking::sleep(POLL_INTERVAL);

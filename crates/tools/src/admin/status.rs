@@ -2,7 +2,6 @@
 //! partitions that have a problem.
 
 use super::progress::human_bytes;
-use super::roles::archive_report;
 use super::{Cluster, Node, set_field, show};
 use crate::output::{Failure, FailureKind};
 use indicatif::HumanCount;
@@ -10,7 +9,7 @@ use quorate_base::archive::{ArchiveStatus, ClusterRole};
 use quorate_base::ids::PartitionId;
 use quorate_base::schema::Stage;
 use quorate_commands::stats::{format_partition_count, runs};
-use quorate_console::health::{ClusterHealth, HealthLevel};
+use quorate_console::health::{ClusterHealth, HealthLevel, best_report};
 use quorate_console::layout::{ReplicaPlace, TableLayout};
 use quorate_console::status::{FollowerStatus, ReplicaStatus};
 use quorate_console::status_page::{ClassMode, ClassStatus, StatusPage};
@@ -65,6 +64,11 @@ pub(super) fn status(mut cluster: Cluster, lists_all: bool) -> Result<(), Failur
         HealthLevel::Healthy => Ok(()),
         _ => Err(FailureKind::Degraded.with("the cluster is not healthy")),
     }
+}
+
+/// Returns the cluster's report on its archive, if it has one.
+pub(super) fn archive_report(cluster: &Cluster) -> Option<&ArchiveStatus> {
+    best_report(cluster.statuses().filter_map(|status| status.own.archive.as_ref()))
 }
 
 /// Returns a line about the archive, if the cluster has one.
