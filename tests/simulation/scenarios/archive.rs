@@ -10,7 +10,7 @@ use quorate_archive::error::ArchiveError;
 use quorate_archive::history::History;
 use quorate_archive::replay::Contents;
 use quorate_base::archive::ArchiveStatus;
-use quorate_base::rules::Rule;
+use quorate_base::rules::{Rule, broken};
 use std::fs;
 
 const ARCHIVE: &str = "archive: { url: a }";
@@ -224,19 +224,17 @@ fn parent_deleted_during_an_outage_does_not_stand_in_for_its_children() {
         cluster.admin("partitions split 0");
         write_filler(cluster, 100, 10);
         archived(cluster);
-        // Without the setting, no entries wait for the archive, so nothing keeps the parent.
-        let (recent, yaml) = (status(cluster).newest.unwrap().0 + 30_000, cluster.yaml());
-        let restart = |yaml: &str| {
-            cluster.set_yaml(yaml);
-            cluster.kill_all(&[1, 2, 3]);
-            cluster.start_all();
-        };
-        restart(&yaml.replace(ARCHIVE, ""));
+        with_store(|store| store.is_down = true);
         write_filler(cluster, 101, 10);
-        cluster.admin("partitions split 2");
-        write_filler(cluster, 200, 10);
-        cluster.advance(seconds(40));
-        restart(&yaml);
+        cluster.advance(seconds(2));
+        // The parent would otherwise stay until its entries are archived, or dropped for memory.
+        broken(Rule::ParentsAwaitTheArchive, || {
+            cluster.admin("partitions split 2");
+            write_filler(cluster, 200, 10);
+            cluster.advance(seconds(90));
+        });
+        let recent = status(cluster).newest.unwrap().0 + 60_000;
+        with_store(|store| store.is_down = false);
         let first = cluster.wait_for("the archive catches up", TIMEOUT, || {
             status(cluster).newest.filter(|time| time.0 > recent)
         });
