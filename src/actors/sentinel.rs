@@ -84,6 +84,7 @@ impl Sentinel {
         let nodes = config.nodes().iter().map(advertised).collect();
         let view = SentinelView {
             name: config.sentinel_master.clone(),
+            has_archive: config.archive.is_some(),
             offer: SiteOffer::Nothing,
             own,
             quorum,

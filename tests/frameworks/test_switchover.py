@@ -75,6 +75,7 @@ def test_applications_follow_a_switchover_a_switch_back_and_a_lost_site(tmp_path
                 process.send_signal(signal.SIGSTOP)
             admin(west, "promote")
             resume("the loss of a site", LOST_SECONDS_MAX)
+            assert sentinel.slave_for("mymaster-standby").get("site"), "a reader falls back to the primary"
         finally:
             for process in east.processes.values():
                 process.send_signal(signal.SIGCONT)

@@ -38,7 +38,8 @@
 //!
 //! The standby lists its available nodes as the replicas of a second name, such as
 //! `mymaster-standby`. Under the usual name, django-redis and Predis would send their reads there
-//! unasked, and miss their own writes.
+//! unasked, and miss their own writes. The primary is also the master of that name, so a reader that
+//! falls back to the master continues while there is no standby.
 //!
 //! # When no node is available
 //!
@@ -79,7 +80,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 /// The ending of the name under which a standby lists its nodes.
-const STANDBY_SUFFIX: &[u8] = b"-standby";
+const STANDBY_SUFFIX: &str = "-standby";
 
 const NO_QUORUM: &str = "NOQUORUM this node knows no node that can serve: ask another Sentinel";
 
@@ -88,6 +89,8 @@ const NO_QUORUM: &str = "NOQUORUM this node knows no node that can serve: ask an
 pub struct SentinelView {
     /// The master name that clients ask for.
     pub name: String,
+    /// Whether the cluster has an archive, and so may have a standby.
+    pub has_archive: bool,
     /// The use that clients can make of the cluster.
     pub offer: SiteOffer,
     /// The node that runs this Sentinel.
@@ -209,8 +212,9 @@ impl SentinelConnection {
                 _ if is(&"role") => {
                     reply.array(2);
                     reply.bulk(b"sentinel");
-                    reply.array(1);
-                    reply.bulk(view.name.as_bytes());
+                    let names = view.names();
+                    reply.array(names.len());
+                    names.iter().for_each(|name| reply.bulk(name.as_bytes()));
                 }
                 Run::Acl(command) => return SentinelAction::LogIn(command),
                 Run::PubSub(call) => {
@@ -341,6 +345,12 @@ impl SentinelView {
         )
     }
 
+    /// Returns the master names: the usual one, and then the standby's if there can be one.
+    fn names(&self) -> Vec<String> {
+        let standby = self.has_archive.then(|| format!("{}{STANDBY_SUFFIX}", self.name));
+        [self.name.clone()].into_iter().chain(standby).collect()
+    }
+
     /// Returns the other Sentinels' nodes and ports.
     fn sentinels(&self) -> impl Iterator<Item = (&SentinelNode, u16)> {
         let others = self.nodes.iter().filter(|node| node.id != self.own);
@@ -364,9 +374,10 @@ impl SentinelView {
             "replicas" | "sentinels" | "slaves" => Some(3),
             _ => None,
         };
-        let wants_standby = argv.get(2).strip_suffix(STANDBY_SUFFIX) == Some(self.name.as_bytes());
-        let is_known = argv.get(2) == self.name.as_bytes()
-            || wants_standby && matches!(&*subcommand, "replicas" | "sentinels" | "slaves");
+        let names = self.names();
+        let asked = names.iter().position(|name| name.as_bytes() == argv.get(2));
+        let (is_known, wants_standby) = (asked.is_some(), asked == Some(1));
+        let describe = |name: &String| self.describe_master(name, master, client, replicas);
         match &*subcommand {
             "" => reply.error(&wrong_arity_text("sentinel")),
             _ if arity.is_none() => reply.error(&format!(
@@ -376,11 +387,11 @@ impl SentinelView {
             _ if arity != Some(argv.len()) => {
                 reply.error(&wrong_arity_text(&format!("sentinel|{subcommand}")))
             }
-            "masters" => write_instances(&[self.describe_master(master, client, replicas)], reply),
+            "masters" => write_instances(&Vec::from_iter(names.iter().map(describe)), reply),
             "get-master-addr-by-name" if !is_known => reply.nil_array(),
             _ if !is_known => reply.error("ERR No such master with that name"),
             "master" if self.offer == SiteOffer::Master => {
-                write_instance(&self.describe_master(master, client, replicas), reply)
+                write_instance(&describe(&names[usize::from(wants_standby)]), reply)
             }
             "ckquorum" if !master.is_available => reply.error(NO_QUORUM),
             // This includes `SENTINELS`: node-redis ignores the other Sentinels for as long as the
@@ -414,12 +425,13 @@ impl SentinelView {
 
     fn describe_master(
         &self,
+        name: &str,
         master: &SentinelNode,
         client: &Client,
         replicas: usize,
     ) -> InstanceFields {
         let (port, is_offered) = (master.port_for(client), self.offer == SiteOffer::Master);
-        let mut fields = master.describe(self.name.clone(), port, "master", is_offered);
+        let mut fields = master.describe(name.into(), port, "master", is_offered);
         fields.extend([
             ("role-reported", "master".to_owned()),
             ("config-epoch", "0".to_owned()),
@@ -443,15 +455,22 @@ impl SentinelView {
     /// Returns the text of `INFO`, which clients use to recognise a Sentinel.
     fn info(&self, client: &Client, replicas: usize) -> String {
         let Some(master) = self.master(client) else { return String::new() };
-        format!(
+        let names = self.names();
+        let is_up = master.is_available && self.offer == SiteOffer::Master;
+        let mut info = format!(
             "# Server\r\nredis_version:{REDIS_VERSION}\r\nredis_mode:sentinel\r\n\r\n\
-             # Sentinel\r\nsentinel_masters:1\r\n\
-             master0:name={},status={},address={},slaves={replicas},sentinels={}\r\n",
-            self.name,
-            if master.is_available && self.offer == SiteOffer::Master { "ok" } else { "sdown" },
-            address(&master.host, master.port_for(client)),
-            self.sentinels().count() + 1,
-        )
+             # Sentinel\r\nsentinel_masters:{}\r\n",
+            names.len()
+        );
+        for (number, name) in names.iter().enumerate() {
+            info += &format!(
+                "master{number}:name={name},status={},address={},slaves={replicas},sentinels={}\r\n",
+                if is_up { "ok" } else { "sdown" },
+                address(&master.host, master.port_for(client)),
+                self.sentinels().count() + 1,
+            );
+        }
+        info
     }
 }
 

@@ -17,6 +17,7 @@ fn view(own: u16, available: &[u16]) -> SentinelView {
     let nodes = (1..=3).map(node).collect();
     SentinelView {
         name: "m".into(),
+        has_archive: false,
         offer: SiteOffer::Master,
         own: NodeId(own),
         quorum: 2,
@@ -74,6 +75,26 @@ fn hosts_are_spread_and_move_only_when_their_node_fails() {
         assert!(second != 2 && (first == 2 || second == first));
     }
     assert!(counts.iter().all(|count| (250..350).contains(count)), "{counts:?}");
+}
+
+#[test]
+fn readers_of_the_standby_can_fall_back_to_the_primary() {
+    let (single, client) = (view(2, &[1, 2]), &mut ascending_client());
+    let primary = SentinelView { has_archive: true, ..single.clone() };
+    let standby = SentinelView { offer: SiteOffer::Replicas, ..primary.clone() };
+    for (view, request, expected) in [
+        (&single, "get-master-addr-by-name m-standby", "*-1"),
+        (&primary, "get-master-addr-by-name m-standby", "*2 h1 7001"),
+        (&primary, "masters", "name m-standby ip h1 port 7001"),
+        (&primary, "master m-standby", "flags master"),
+        (&primary, "replicas m-standby", "*0"),
+        (&standby, "replicas m-standby", "flags slave"),
+        (&standby, "replicas m", "*0"),
+    ] {
+        let reply = ask(view, client, &format!("sentinel {request}"));
+        assert!(reply.contains(expected), "{request}: {reply}");
+    }
+    assert_eq!(ask(&standby, client, "sentinel get-master-addr-by-name m-standby"), "");
 }
 
 #[test]
