@@ -27,9 +27,11 @@ pub fn segment_name(sequence: u64) -> String {
     format!("{LOG}/{:07}/{sequence:010}", sequence / DIRECTORY_SEGMENTS)
 }
 
-/// Returns the number with which the last component of a name starts.
+/// Returns the number with which the last component of a name starts. A name with more than the ten
+/// digits of a segment is not ours, so adding to a number from the store never overflows.
 pub(crate) fn number_of(name: &str) -> Option<u64> {
-    name.rsplit('/').next()?.split('-').next()?.parse().ok()
+    let digits = name.rsplit('/').next()?.split('-').next()?;
+    digits.parse().ok().filter(|_| digits.len() <= 10)
 }
 
 impl Blob {
@@ -419,4 +421,15 @@ pub(crate) fn moved() -> ArchiveError {
          standby"
             .into(),
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn object_with_an_overlong_number_is_no_segment() {
+        assert_eq!(number_of(&segment_name(9_999_999_999)), Some(9_999_999_999));
+        assert_eq!(number_of(&segment_name(u64::MAX)), None);
+    }
 }
