@@ -71,6 +71,12 @@ pub fn tick() -> u64 {
 pub static SENT: AtomicU64 = AtomicU64::new(0);
 pub static ANSWERED: AtomicU64 = AtomicU64::new(0);
 
+/// Adds a request to [`SENT`], and to [`ANSWERED`] if it was executed.
+pub fn count_request(is_answered: bool) {
+    SENT.fetch_add(1, Ordering::Relaxed);
+    ANSWERED.fetch_add(is_answered.into(), Ordering::Relaxed);
+}
+
 /// One command, or the commands of a transaction.
 #[derive(Clone, Debug)]
 pub struct Request {
@@ -381,9 +387,7 @@ impl Client {
                 }
             };
             if is_counted {
-                SENT.fetch_add(1, Ordering::Relaxed);
-                let is_answered = matches!(outcome, Outcome::Answered(_));
-                ANSWERED.fetch_add(is_answered.into(), Ordering::Relaxed);
+                count_request(matches!(outcome, Outcome::Answered(_)));
             }
             calls.push(Call { outcome, called, returned: tick() });
         }

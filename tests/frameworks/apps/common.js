@@ -16,6 +16,18 @@ const now = () => Date.now() / 1000;
 const address = (node = NODE) => ({ host: "127.0.0.1", port: PORTS[node - 1] });
 const retryStrategy = () => 100;
 
+// The book's settings for BullMQ with Sentinel.
+const bullmqConnection = {
+  sentinels: SENTINELS,
+  name: "mymaster",
+  sentinelCommandTimeout: 500,
+  failoverDetector: true,
+  sentinelReconnectStrategy: () => 500,
+  disconnectTimeout: 100,
+  socketTimeout: 15000,
+  retryStrategy,
+};
+
 function note(event, fields) {
   const line = JSON.stringify({ event, time: now(), node: NODE, ...fields });
   fs.appendFileSync(process.env.APP_JOURNAL, `${line}\n`);
@@ -104,6 +116,6 @@ function work(job) {
 }
 
 module.exports = {
-  LEASE, PACE, SENTINELS, address, atEveryNode, broadcast, byNode, ioredis, main, nodeRedis, note,
-  noteError, now, produce, retryStrategy, sleep, work,
+  LEASE, PACE, SENTINELS, address, atEveryNode, broadcast, bullmqConnection, byNode, ioredis, main,
+  nodeRedis, note, noteError, now, produce, retryStrategy, sleep, work,
 };

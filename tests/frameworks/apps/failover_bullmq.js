@@ -1,18 +1,7 @@
 // BullMQ and ioredis, configured with the Sentinel addresses.
 
 const { Queue, QueueEvents, Worker } = require("bullmq");
-const { SENTINELS, main, note, noteError, now, retryStrategy, sleep } = require("./common");
-
-const connection = {
-  sentinels: SENTINELS,
-  name: "mymaster",
-  sentinelCommandTimeout: 500,
-  failoverDetector: true,
-  sentinelReconnectStrategy: () => 500,
-  disconnectTimeout: 100,
-  socketTimeout: 15000,
-  retryStrategy,
-};
+const { bullmqConnection: connection, main, note, noteError, now, sleep } = require("./common");
 
 async function producer() {
   const queue = new Queue("jobs", { connection }).on("error", noteError);

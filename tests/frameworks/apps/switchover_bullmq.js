@@ -1,18 +1,7 @@
 // BullMQ under load, with the book's settings. Each job has a number, so that the test can count them.
 
 const { Queue, Worker } = require("bullmq");
-const { SENTINELS, main, note, noteError, now, retryStrategy, sleep } = require("./common");
-
-const connection = {
-  sentinels: SENTINELS,
-  name: "mymaster",
-  sentinelCommandTimeout: 500,
-  failoverDetector: true,
-  sentinelReconnectStrategy: () => 500,
-  disconnectTimeout: 100,
-  socketTimeout: 15000,
-  retryStrategy,
-};
+const { bullmqConnection: connection, main, note, noteError, now, sleep } = require("./common");
 
 async function producer() {
   const queue = new Queue("numbered", { connection }).on("error", noteError);

@@ -9,7 +9,9 @@
 //! - At the end, both sites have every acknowledged element once, and no rejected one.
 
 use super::writes::Additions;
-use crate::client::{Call, Checked, Outcome, elements, ensure, eventually, ids, show, text, tick};
+use crate::client::{
+    Call, Checked, Outcome, count_request, elements, ensure, eventually, ids, show, text, tick,
+};
 use crate::connection::Connection;
 use crate::object_store::with_store;
 use crate::plan::{CLIENT_PORT, pick};
@@ -110,6 +112,7 @@ async fn write(node: u16, history: &RefCell<History>) -> bool {
     };
     let call = Call { outcome, called: id, returned: tick() };
     history.borrow_mut().appended.finish(id, &call);
+    count_request(call.reply().is_some());
     call.reply().is_some()
 }
 
