@@ -29,19 +29,25 @@ impl Rights {
 
     /// Returns whether any `@admin` command is allowed, which is effectively full access.
     pub fn allow_administration(&self) -> bool {
+        self.allow_any(|spec| spec.flags & ADMIN != 0)
+    }
+
+    /// Returns whether any command is allowed that reaches keys, messages, scripts or settings. A
+    /// user for health checks, with only `PING` and `INFO`, has no such access.
+    pub(crate) fn allow_access(&self) -> bool {
+        const ACCESS: [&str; 5] = ["@read", "@write", "@pubsub", "@scripting", "@admin"];
+        self.allow_any(|spec| spec.categories().any(|name| ACCESS.contains(&name)))
+    }
+
+    fn allow_any(&self, is_selected: impl Fn(&Spec) -> bool) -> bool {
         let mut numbers =
-            all_specs().filter(|spec| spec.flags & ADMIN != 0).map(|spec| INDEX.number(spec));
+            all_specs().filter(|spec| is_selected(spec)).map(|spec| INDEX.number(spec));
         numbers.any(|number| self.selectors().any(|one| one.allows_command(number, b"")))
     }
 
     /// Returns whether `ACL SETUSER` is allowed, with which a user can give itself any permission.
     pub fn allow_changing_users(&self) -> bool {
-        self.allow(&["acl", "setuser", "name"])
-    }
-
-    /// Returns whether a command without unusual arguments, such as `GET key`, is allowed.
-    pub(crate) fn allow(&self, command: &[&str]) -> bool {
-        let words = ArgvBuf::from_iter(command.iter().copied());
+        let words = ArgvBuf::from_iter(["acl", "setuser", "name"]);
         spec::find(words.argv()).is_some_and(|spec| self.check(spec, words.argv()).is_ok())
     }
 

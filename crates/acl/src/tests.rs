@@ -4,7 +4,7 @@
 use super::edit::{Declarations, UsersEdit};
 use super::lease::{Freshness, Rollout, UsersGossip, UsersLease};
 use super::pattern::{AclPattern, Candidate};
-use super::user::{User, UserError};
+use super::user::{DEFAULT, User, UserError};
 use super::users::{Revision, UserMap, Users};
 use proptest::prelude::*;
 use quorate_base::ids::{NodeId, Now};
@@ -76,7 +76,7 @@ fn standby_notices_a_user_that_was_recreated_between_copies() {
 
 #[test]
 fn open_primary_opens_only_a_standby_that_declares_no_password() {
-    let protected = after_start(&Users::default(), &[("default", "off"), ("ops", "on >a")]);
+    let protected = after_start(&Users::default(), &[("default", "off"), ("ops", "on >a +@all")]);
     let open = after_edit(&Users::default(), UsersEdit::Set(ArgvBuf::from_iter(["app"])));
     let standby = after_copy(&protected, &open);
     assert!(!standby.are_open() && standby.get(b"ops").and(standby.get(b"app")).is_some());
@@ -88,13 +88,37 @@ fn open_primary_opens_only_a_standby_that_declares_no_password() {
 
 #[test]
 fn default_user_without_rights_protects_either_site() {
-    let app = ("app", "on >a ~* +@all");
+    let app = ("app", "on >a ~* +@all -@dangerous");
     let powerless = after_start(&Users::default(), &[("default", "on nopass ~* -@all +ping"), app]);
     assert!(!after_copy(&powerless, &Users::default()).are_open());
 
     let standby = after_start(&Users::default(), &[("default", "off"), app]);
     let primary = after_edit(&powerless, UsersEdit::Delete(ArgvBuf::from_iter(["app"])));
     assert!(after_copy(&standby, &primary).get(b"app").is_none());
+}
+
+#[test]
+fn standby_loses_the_anonymous_access_that_its_primary_revokes() {
+    let start = |rules| after_start(&Users::default(), &[("default", rules)]);
+    let grant = UsersEdit::Set(ArgvBuf::from_iter(["default", "~*", "+@read"]));
+    let (wide, narrow) = (start("on nopass ~* +@all -@dangerous"), start("on nopass +ping"));
+    for (standby, primary) in [(&wide, wide.clone()), (&narrow, after_edit(&narrow, grant))] {
+        let standby = after_copy(standby, &primary);
+        let primary = after_start(&primary, &[("default", "on nopass +ping +info")]);
+        assert_eq!(after_copy(&standby, &primary).all(), primary.all());
+    }
+}
+
+#[test]
+fn protected_standby_keeps_its_administrators_only_if_the_primary_has_none() {
+    let (anonymous, admin) = (("default", "on nopass ~app:* +@all"), "on >a ~* +@all");
+    let file = [("default", "off"), ("ops", admin), ("app", "on >b ~* +@read")];
+    let standby = after_start(&Users::default(), &file);
+    for (users, kept) in [(&[anonymous][..], "ops"), (&[anonymous, ("root", admin)], "root")] {
+        let standby = after_copy(&standby, &after_start(&Users::default(), users));
+        assert!(standby.all().keys().map(|name| &name[..]).eq([DEFAULT, kept.as_bytes()]));
+        assert!(standby.authenticate(DEFAULT, None).is_none());
+    }
 }
 
 #[test]

@@ -325,19 +325,27 @@ impl Users {
     /// There are two exceptions, so that a primary without passwords neither opens a protected
     /// standby nor locks its operators out:
     ///
-    /// - If the primary's default user needs no password, a more restricted one in the standby's
-    ///   files stays.
-    /// - If that user can also read the primary's keys, the standby's other declared users stay.
+    /// - If the primary's default user needs no password, the standby's declared one stays, provided
+    ///   that it gives anonymous clients no access.
+    /// - The standby's declared administrators then stay too, unless the primary has others.
     pub(super) fn follow(&mut self, primary: &Users) {
         let declaration = |users: &Users| users.declared.get(&LATEST)?.get(DEFAULT).copied();
-        let is_restricted = self.authenticate(DEFAULT, None).is_none()
-            || !self.are_open() && declaration(self) != declaration(primary);
-        let anonymous = primary.authenticate(DEFAULT, None).filter(|_| is_restricted);
-        let is_public = anonymous.is_some_and(|user| user.rights().allow(&["get", "key"]));
-        let declared = self.declared.get(&LATEST).filter(|_| anonymous.is_some());
-        let is_own = |name: &[u8]| {
-            (is_public || name == DEFAULT) && declared.is_some_and(|all| all.contains_key(name))
+        let is_protected = self.authenticate(DEFAULT, None).is_none_or(|user| {
+            !user.rights().allow_access() && declaration(self) != declaration(primary)
+        });
+        let keeps_default = is_protected && primary.authenticate(DEFAULT, None).is_some();
+        let is_administrator = |(name, user): (&[u8], &User)| {
+            name != DEFAULT && user.is_on() && user.rights().allow_administration()
         };
+        let lacks_administrators =
+            !primary.by_name.iter().any(|(name, user)| is_administrator((name, user)));
+        let declared = self.declared.get(&LATEST).filter(|_| keeps_default);
+        let own = BTreeSet::from_iter(self.by_name.iter().filter_map(|(name, user)| {
+            let is_needed =
+                **name == *DEFAULT || lacks_administrators && is_administrator((name, user));
+            (is_needed && declared?.contains_key(name)).then(|| name.clone())
+        }));
+        let is_own = |name: &[u8]| own.contains(name);
         self.by_name.retain(|name, _| is_own(name));
         for (name, user) in primary.by_name.iter().filter(|(name, _)| !is_own(name)) {
             self.by_name.insert(name.clone(), user.clone());
