@@ -77,7 +77,7 @@ pub struct ArchiverSetup {
 }
 
 /// Continues an archive after `head`, its newest manifest, whose writer must be this cluster.
-/// Returns the number of the final segment, once a demoted cluster has stored its last writes.
+/// Returns the segment and the time of the final cut, once a demoted cluster has stored it.
 ///
 /// The store should [retry](crate::store::RetryingStore) by itself.
 ///
@@ -90,7 +90,7 @@ pub async fn run(
     source: &dyn Source,
     setup: &ArchiverSetup,
     status: &watch::Sender<ArchiveStatus>,
-) -> Result<u64> {
+) -> Result<Option<(u64, Millis)>> {
     let (stored, mut draft) = (head.mark.sequence, head);
     draft.advance();
     draft.writer.is_final = false;
@@ -127,7 +127,7 @@ pub async fn run(
     );
     tokio::select! {
         biased;
-        finished = log.run() => finished.map(|()| archiver.stored.get()),
+        finished = log.run() => finished.map(|()| archiver.draft.borrow().newest),
         Err(error) = others => Err(error),
     }
 }

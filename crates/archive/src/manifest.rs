@@ -140,8 +140,9 @@ pub struct ArchiveWriter {
 pub struct Replacement {
     /// The segment with which another cluster has taken over.
     pub sequence: u64,
-    /// Whether that cluster has all of its writes. Otherwise it must keep its data.
-    pub is_lossless: bool,
+    /// The segment and the time of the replaced cluster's final cut, if the other one has begun
+    /// with it. Otherwise the replaced cluster must keep its data.
+    pub final_cut: Option<(u64, Millis)>,
 }
 
 /// The period since the archive was last up to date.
@@ -419,11 +420,12 @@ impl Manifest {
         if is_own && is_forced && !self.has_cut_of_writer() {
             let timeline = self.writer.timeline;
             let last = self.writer.former.values_mut().filter(|one| one.sequence == timeline);
-            last.for_each(|one| one.is_lossless = false);
+            last.for_each(|one| one.final_cut = None);
         }
         (self.writer.is_final, self.writer.is_lossless) = (false, is_lossless);
         if !is_own || is_forced {
-            let replacement = Replacement { sequence: self.mark.sequence, is_lossless };
+            let final_cut = self.newest.filter(|_| is_lossless);
+            let replacement = Replacement { sequence: self.mark.sequence, final_cut };
             self.writer.former.insert(std::mem::replace(&mut self.writer.id, id), replacement);
             self.writer.timeline = self.mark.sequence;
             (self.chains, self.finder, self.token, self.uploading_since) = Default::default();

@@ -26,6 +26,7 @@ use quorate_base::archive::ClusterRole::{
     Demoting, Fenced, Migrating, Primary, Promoting, Restoring, Resuming, Standby,
 };
 use quorate_base::archive::{Promotion, RoleState};
+use quorate_base::ids::Millis;
 use quorate_base::rules::{Rule, enabled};
 
 #[cfg(doc)]
@@ -68,8 +69,8 @@ pub enum Outcome {
     Initialized,
     /// The cluster has begun, loaded or taken over the archive with this id.
     Found(u64),
-    /// The final cut is stored, in the segment with this number.
-    Demoted(u64),
+    /// The final cut is stored, with this segment number and time.
+    Demoted(Option<(u64, Millis)>),
     /// Another cluster has been promoted.
     Replaced,
     /// The standby has no consistent state, or cannot use the archive. Its promotion must not wait
@@ -148,7 +149,7 @@ pub fn after(state: RoleState, outcome: Outcome) -> RoleState {
     let promotion = state.promotion;
     match outcome {
         Outcome::Initialized | Outcome::Unfit => state.then(Standby),
-        Outcome::Demoted(final_segment) => RoleState { final_segment, ..state.then(Standby) },
+        Outcome::Demoted(final_cut) => RoleState { final_cut, ..state.then(Standby) },
         Outcome::Found(id) => RoleState { archive: Some(id), promotion, ..state.then(state.role) },
         Outcome::Replaced => state.then(Fenced),
         Outcome::Opened { promotion, archive, remains } => RoleState {
@@ -180,7 +181,7 @@ pub fn request(state: RoleState, command: Command) -> std::result::Result<RoleSt
         (Command::Migrate, Primary) if !state.is_forced => state.then(Migrating),
         (Command::Promote, Migrating) => state.then(Primary),
         (Command::NewArchive, Primary | Migrating) => {
-            RoleState { archive: None, final_segment: 0, ..again }
+            RoleState { archive: None, final_cut: None, ..again }
         }
         (_, Migrating) => {
             return Err(
@@ -196,7 +197,7 @@ pub fn request(state: RoleState, command: Command) -> std::result::Result<RoleSt
             ..state.then(Promoting)
         },
         (Command::ForceDemotion, _) => {
-            RoleState { is_forced: true, archive: None, final_segment: 0, ..state.then(Standby) }
+            RoleState { is_forced: true, archive: None, final_cut: None, ..state.then(Standby) }
         }
         (_, Fenced) => return Err(FENCED),
 
@@ -260,11 +261,11 @@ pub fn is_replaced(own: Identity, writer: &ArchiveWriter) -> bool {
 }
 
 /// Returns whether a former primary may replace its own data with that of the archive's writer.
-/// That writer must have begun with the final cut, and not with that of an earlier demotion.
+/// That writer must have begun with exactly the final cut. A number would not identify the cut,
+/// because an archive that has lost segments uses their numbers again.
 pub fn may_discard_data(state: RoleState, id: u64, writer: &ArchiveWriter) -> bool {
-    let replacement = writer.former.get(&id);
-    state.is_forced
-        || replacement.is_some_and(|one| one.is_lossless && one.sequence > state.final_segment)
+    let inherited = writer.former.get(&id).and_then(|one| one.final_cut);
+    state.is_forced || inherited.is_some() && inherited == state.final_cut
 }
 
 /// Returns whether the Sentinels of a primary must not offer it, given the archive's newest

@@ -92,8 +92,8 @@ pub struct RoleState {
     /// The id of the archive that the cluster has written or loaded. The cluster refuses a location
     /// without that archive, because an unmounted directory looks just like a new one.
     pub archive: Option<u64>,
-    /// The segment with the final cut of the cluster's last demotion in that archive, or 0.
-    pub final_segment: u64,
+    /// The segment and the time of the final cut of the cluster's last demotion in that archive.
+    pub final_cut: Option<(u64, Millis)>,
 }
 
 /// The state with which a promoted cluster has begun.

@@ -262,7 +262,7 @@ impl Performer<'_> {
             return Ok(Outcome::Replaced);
         }
         self.close().await?.open().await?;
-        let promotion = Promotion { is_lossless: true, ..Promotion::default() };
+        let promotion = Promotion { time: None, promoted_at: self.now(), is_lossless: true };
         Ok(Outcome::Opened { promotion, archive: None, remains: None })
     }
 

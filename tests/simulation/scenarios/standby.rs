@@ -1063,6 +1063,27 @@ fn demoted_site_keeps_its_data_if_the_archive_returns_to_an_earlier_primary() {
 }
 
 #[test]
+fn primary_with_a_cancelled_demotion_outlasts_a_rollback_of_its_promotion() {
+    on_two_nodes(|cluster, east, west| {
+        let before = segments();
+        east.tool().admin("demote");
+        west.tool().admin("promote");
+        with_store(|store| store.is_down = true);
+        cluster.request_role(&west.nodes, Command::Demote);
+        cluster.request_role(&west.nodes, Command::Promote);
+        with_store(|store| store.is_down = false);
+        west.wait_status(|status| status.role == ClusterRole::Primary && status.newest.is_some());
+        cluster.kill_all(&[1, 4]);
+        for sequence in before..segments() {
+            fs::remove_file(directory("a").join(segment_name(sequence))).unwrap();
+        }
+        west.restart();
+        west.wait_status(|status| status.newest.is_some() || status.role == ClusterRole::Fenced);
+        assert_eq!(west.call("INCR b"), "1");
+    });
+}
+
+#[test]
 fn promotion_below_the_old_primarys_next_segment_still_fences_it() {
     on_two_nodes(|_, east, west| {
         (0..12).for_each(|_| west.catch_up(east));

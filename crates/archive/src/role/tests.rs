@@ -1,7 +1,6 @@
 use super::*;
 use crate::manifest::Replacement;
 use quorate_base::archive::ClusterRole;
-use quorate_base::ids::Millis;
 
 const OWN: Identity = Identity { id: 1, hash_seed: 5 };
 
@@ -24,7 +23,7 @@ fn switchover_and_back_keeps_the_archive() {
     let mut now = state(Primary, Some(7));
     let mut duties = Vec::new();
     for (command, outcome) in
-        [(Command::Demote, Outcome::Demoted(9)), (Command::Promote, opened(None))]
+        [(Command::Demote, Outcome::Demoted(None)), (Command::Promote, opened(None))]
     {
         now = request(now, command).unwrap();
         assert_eq!(request(now, command), Ok(now), "a repeated command changes nothing");
@@ -77,7 +76,7 @@ fn forced_promotion_takes_over_later_unless_a_later_one_has() {
 fn primary_deposes_only_an_earlier_writer_that_has_missed_its_promotion() {
     let promotion = Some(Promotion { promoted_at: Millis(20), ..Promotion::default() });
     let primary = RoleState { promotion, ..state(Primary, Some(7)) };
-    let replacement = Replacement { sequence: 4, is_lossless: true };
+    let replacement = Replacement { sequence: 4, final_cut: None };
     for (ms, replaced, stays) in [(10, 3, true), (30, 3, false), (10, OWN.id, false)] {
         let mut head = location(2).head.unwrap();
         (head.writer.promoted_at, head.writer.former) =
@@ -91,16 +90,16 @@ fn primary_deposes_only_an_earlier_writer_that_has_missed_its_promotion() {
 
 #[test]
 fn demoted_cluster_discards_its_data_only_after_a_lossless_promotion_from_its_final_cut() {
-    let demoted = after(state(Demoting, Some(7)), Outcome::Demoted(9));
-    let discards = |state, replacement: Option<(u64, bool)>| {
-        let former =
-            replacement.map(|(sequence, is_lossless)| (1, Replacement { sequence, is_lossless }));
-        let writer =
-            ArchiveWriter { former: former.into_iter().collect(), ..ArchiveWriter::default() };
-        may_discard_data(state, 1, &writer)
+    let cut = |sequence, ms| Some((sequence, Millis(ms)));
+    let demoted = after(state(Demoting, Some(7)), Outcome::Demoted(cut(9, 50)));
+    let discards = |state, final_cut| {
+        let former = [(1, Replacement { sequence: 30, final_cut })].into();
+        may_discard_data(state, 1, &ArchiveWriter { former, ..ArchiveWriter::default() })
     };
-    let cases = [Some((10, true)), Some((10, false)), Some((4, true)), None];
-    assert_eq!(cases.map(|case| discards(demoted, case)), [true, false, false, false]);
+    let cases = [cut(9, 50), cut(9, 40), cut(29, 40), cut(4, 40), None];
+    assert_eq!(cases.map(|case| discards(demoted, case)), [true, false, false, false, false]);
+    assert!(!discards(state(Standby, Some(7)), None));
+    assert!(!may_discard_data(demoted, 1, &ArchiveWriter::default()));
     assert!(discards(request(demoted, Command::ForceDemotion).unwrap(), None));
 }
 
