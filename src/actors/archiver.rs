@@ -95,7 +95,7 @@ impl Archiver {
         while let Some(state) = Some(self.router.role()).filter(|state| state.role.is_primary()) {
             let answer = timeout(ROLE_CHECK_WAIT, performer(state).is_outdated()).await;
             // Without an answer the last one stands, unless the operator has forced a promotion.
-            if !answer.ok().and_then(|one| one.ok()).unwrap_or(is_outdated && !state.is_forced) {
+            if !answer.ok().flatten().unwrap_or(is_outdated && !state.is_forced) {
                 break;
             }
             if !std::mem::replace(&mut is_outdated, true) {

@@ -238,9 +238,11 @@ pub fn check_location(state: RoleState, own: Identity, found: &Found) -> Result<
                 .into()
         }
         Some(head) if is_writer && !state.is_forced => {
+            // An outdated cluster opens the archive only to be fenced. If it kept trying instead, it
+            // would begin its own archive as soon as the mount is missing.
             let is_known = state.archive.is_some()
                 || head.writer.id == own.id
-                || is_replaced(own, &head.writer);
+                || is_outdated(state, own, head);
             return if is_known { Ok(()) } else { Err(foreign()) };
         }
         Some(head) if head.writer.id == 0 => {
@@ -268,9 +270,9 @@ pub fn may_discard_data(state: RoleState, id: u64, writer: &ArchiveWriter) -> bo
     state.is_forced || inherited.is_some() && inherited == state.final_cut
 }
 
-/// Returns whether the Sentinels of a primary must not offer it, given the archive's newest
-/// manifest. Besides a replaced cluster, that is a site that has lost its disks after a switchover,
-/// and has formed again as an empty primary.
+/// Returns whether a primary must be fenced, given the archive's newest manifest. Besides a replaced
+/// cluster, that is a site that has lost its disks, and has formed again as an empty primary after
+/// the promotion of its standby.
 pub fn is_outdated(state: RoleState, own: Identity, head: &Manifest) -> bool {
     let has_sites = head.hash_seed == own.hash_seed && !head.writer.former.is_empty();
     has_sites && head.writer.id != own.id && !may_replace(state, own, &head.writer)

@@ -141,11 +141,13 @@ impl Performer<'_> {
         }))
     }
 
-    /// Returns whether the store says that another cluster is the primary.
-    pub(super) async fn is_outdated(&self) -> Result<bool> {
-        let store = (self.env.open_store)(&self.config.url, false)?;
-        let (_, found) = Archive::resume(store, Codec { id: 0, key: self.key.clone() }).await?;
-        Ok(found.head.is_some_and(|head| role::is_outdated(self.state, self.own, &head)))
+    /// Returns whether the store says that another cluster is the primary, or `None` if the
+    /// location is empty or unreadable.
+    pub(super) async fn is_outdated(&self) -> Option<bool> {
+        let store = (self.env.open_store)(&self.config.url, false).ok()?;
+        let codec = Codec { id: 0, key: self.key.clone() };
+        let head = Archive::resume(store, codec).await.ok()?.1.head?;
+        Some(role::is_outdated(self.state, self.own, &head))
     }
 
     /// Begins an archive in an empty location.

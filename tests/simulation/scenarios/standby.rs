@@ -1098,15 +1098,19 @@ fn promotion_below_the_old_primarys_next_segment_still_fences_it() {
 }
 
 #[test]
-fn site_that_returns_without_its_disks_is_not_offered() {
+fn site_that_returns_without_its_disks_is_fenced() {
     on_two_nodes(|cluster, east, west| {
         cluster.lose_disk(1);
         west.tool().admin("promote");
         east.restart();
-        east.wait_problem("belongs to another cluster");
-        east.tool().admin_fails("demote --timeout 3s", "nothing was changed");
+        cluster.advance(seconds(1));
+        // An empty mount point must not make it a primary again.
+        fs::rename(directory("a"), directory("away")).unwrap();
         cluster.advance(seconds(5));
-        assert_eq!(east.offer(), (false, 0));
+        assert!(east.offer() == (false, 0) && !east.is_ready());
+        assert!(east.call("SET a 1").starts_with('-') && !directory("a").exists());
+        fs::rename(directory("away"), directory("a")).unwrap();
+        east.tool().admin_fails("demote", "nothing was changed");
         east.tool().admin("demote --force");
         assert_equal(west, east);
     });
