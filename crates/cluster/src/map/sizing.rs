@@ -400,7 +400,9 @@ impl Sizer {
             let reason = format!("{percent:.0}% of its requests arrive there");
             map.note(
                 map.revision,
-                format!("Moved the leader of partition {id} to node {node} because {reason}."),
+                format!(
+                    "Chose node {node} as the preferred leader of partition {id} because {reason}."
+                ),
             );
         }
     }
@@ -451,7 +453,8 @@ impl Sizer {
                 self.move_leader(map, id, node, now_ms);
             }
             let reason = format!("{id} shared a thread that was {percent}% busy");
-            let change = format!("Exchanged the leaders of partitions {id} and {partner}");
+            let change =
+                format!("Exchanged the preferred leaders of partitions {id} and {partner}");
             map.note(map.revision, format!("{change} because {reason}."));
         }
     }
