@@ -311,6 +311,7 @@ async fn handle_connection(
         .timer(TokioTimer::new())
         .header_read_timeout(header_timeout)
         .max_buf_size(HEAD_BYTES_MAX)
+        .half_close(true)
         .serve_connection(
             TokioIo::new(WriteTimeoutStream::new(stream.io(), WRITE_TIMEOUT, is_behind)),
             service,

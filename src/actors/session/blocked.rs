@@ -48,6 +48,11 @@ const STALL: Duration = Duration::from_millis(250);
 /// is served sooner saves that write.
 const CHECK_IN_DELAY: Duration = Duration::from_millis(100);
 
+/// How long a command that has not had to wait continues after the end of the client's input. A
+/// client that has closed only its sending half looks just like one that has given up. The limit
+/// keeps a leader's outage from popping an element for the latter.
+const HALF_CLOSE_GRACE: Duration = Duration::from_millis(250);
+
 /// A leader's pending answer to a blocked client's request to join the wait queues of its keys.
 type PendingJoin = Pin<Box<dyn Future<Output = io::Result<(PartitionId, Replies)>>>>;
 
@@ -72,6 +77,7 @@ enum Event {
 /// The timers and pending requests of a blocked client.
 #[derive(Default)]
 struct Wait {
+    hangup: Hangup,
     late: Option<Pin<Box<Sleep>>>,
     joins: FuturesUnordered<PendingJoin>,
     /// The timer after which a leader that has not answered a join request counts as unavailable.
@@ -94,13 +100,42 @@ struct Wait {
     leaders: Vec<(PartitionId, LeaderTenure)>,
 }
 
+/// Detects that a blocked client has gone.
+#[derive(Default)]
+struct Hangup {
+    /// The time until which the end of the input does not count. It is cleared once the client
+    /// waits for data, because Redis then drops a client that has closed its sending half.
+    patient_until: Option<Instant>,
+    timer: Option<Pin<Box<Sleep>>>,
+}
+
+impl Hangup {
+    fn is_gone(
+        &mut self,
+        input: &mut Input,
+        entry: &ClientEntry,
+        worker: &WorkerState,
+        context: &mut Context<'_>,
+    ) -> io::Result<bool> {
+        let has_ended = input.has_ended(worker, entry, context)?;
+        Ok(entry.signal.poll(context)
+            || has_ended
+                && self.patient_until.is_none_or(|until| {
+                    let timer = self.timer.get_or_insert_with(|| Box::pin(sleep_until(until)));
+                    timer.as_mut().poll(context).is_ready()
+                }))
+    }
+}
+
 impl Session {
     /// Serves a blocking command with a timeout of `ms` milliseconds, or no timeout if 0.
     pub(super) async fn block(&mut self, mut call: BlockedCall, ms: u64) -> io::Result<()> {
-        let until = Instant::now().checked_add(Duration::from_millis(ms)).filter(|_| ms > 0);
+        let now = Instant::now();
+        let hangup = Hangup { patient_until: Some(now + HALF_CLOSE_GRACE), timer: None };
+        let until = now.checked_add(Duration::from_millis(ms)).filter(|_| ms > 0);
         let late = until.map(|until| Box::pin(sleep_until(until)));
         call.set_waiter(self.worker.blocked.new_waiter(&self.entry.waker, self.state.client.id));
-        let reply = self.wait_for_turn(&mut call, Wait { late, ..Wait::default() }).await;
+        let reply = self.wait_for_turn(&mut call, Wait { hangup, late, ..Wait::default() }).await;
         self.entry.waker.unset();
         self.entry.login.ongoing.take();
         self.mark_blocked(false);
@@ -164,6 +199,7 @@ impl Session {
             call.follow_partitions(&self.worker.setup.slot_map);
             if call.has_slept() {
                 self.mark_blocked(true);
+                wait.hangup.patient_until = None;
                 if call.owes_check_in() {
                     wait.check_in.get_or_insert_with(|| Box::pin(sleep(CHECK_IN_DELAY)));
                 }
@@ -274,7 +310,7 @@ impl Session {
             wait.budget = RetryBudget::default();
         }
         let begun = Instant::now();
-        let (mut reply, left) = self.run_once(call, &mut wait.budget).await?;
+        let (mut reply, left) = self.run_once(call, wait).await?;
         if is_replaced(&reply) {
             // An attempt without a reply was never started, and is repeated without a delay.
             reply.clear();
@@ -297,7 +333,7 @@ impl Session {
     async fn run_once(
         &mut self,
         call: &mut BlockedCall,
-        budget: &mut RetryBudget,
+        Wait { budget, hangup, .. }: &mut Wait,
     ) -> io::Result<(Vec<u8>, Option<PartitionId>)> {
         // The client's user may have been deleted while this node was stalled.
         if !self.worker.logins.are_users_confirmed() {
@@ -327,8 +363,14 @@ impl Session {
                     ..work
                 };
                 let (id, period) = (state.client.id, executor.period());
-                let begin =
-                    async |work| run_transaction(work, id, period, input, entry, worker).await;
+                let begin = async |work| {
+                    let is_gone =
+                        poll_fn(|context| match hangup.is_gone(input, entry, worker, context) {
+                            Ok(false) => Poll::Pending,
+                            _ => Poll::Ready(()),
+                        });
+                    run_transaction(work, id, period, is_gone, worker).await
+                };
                 let ended = executor.transact(work, begin).await?;
                 write_result(ended, &mut reply, |all, reply| layout.merge(&all, reply));
             }
@@ -342,9 +384,7 @@ impl Session {
         wait: &mut Wait,
         context: &mut Context<'_>,
     ) -> Poll<io::Result<Event>> {
-        if self.entry.signal.poll(context)
-            || self.input.has_ended(&self.worker, &self.entry, context)?
-        {
+        if wait.hangup.is_gone(&mut self.input, &self.entry, &self.worker, context)? {
             return Poll::Ready(Ok(Event::Gone));
         }
         if let Poll::Ready(wakeups) = self.entry.waker.poll(context) {
@@ -386,17 +426,12 @@ async fn run_transaction(
     work: TxnRequest,
     connection: u64,
     period: Period,
-    input: &mut Input,
-    entry: &ClientEntry,
+    is_gone: impl Future<Output = ()>,
     worker: &WorkerState,
 ) -> io::Result<TxnResult> {
     let (ended, mut result) = oneshot::channel();
     let start = Some(Start { work, ended, period });
     worker.router.coordinator.do_send(BlockingAttempt { connection, start });
-    let is_gone = poll_fn(|context| match input.has_ended(worker, entry, context) {
-        Ok(false) if !entry.signal.poll(context) => Poll::Pending,
-        _ => Poll::Ready(()),
-    });
     tokio::select! {
         biased;
         ended = &mut result => return ended.map_err(|_| stopping()),

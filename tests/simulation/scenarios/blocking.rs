@@ -177,6 +177,39 @@ fn disconnected_client_pops_nothing() {
     });
 }
 
+#[test]
+fn client_that_half_closes_is_served_until_it_has_to_wait() {
+    Setup::new().run(|cluster| {
+        for (from, to) in cluster.keys_everywhere("from").into_iter().zip(["a", "b", "c"]) {
+            let mut client = cluster.connect(1);
+            client.send_all(&[
+                &format!("RPUSH {from} 1 2"),
+                &format!("BLMOVE {from} {to} LEFT LEFT 0"),
+                &format!("BLPOP none {from} 0"),
+                &format!("BLPOP {from} 0"),
+            ]);
+            client.half_close();
+            let popped = format!("[\"{from}\" \"2\"]");
+            assert_eq!([(); 4].map(|()| client.reply()), ["2", "\"1\"", &popped, "(disconnected)"]);
+        }
+    });
+}
+
+#[test]
+fn client_that_gives_up_during_an_outage_pops_nothing() {
+    Setup::new().with("partitions: 1").run(|cluster| {
+        cluster.call(1, "RPUSH jobs a");
+        let leader = cluster.leader_of("jobs", 1).unwrap();
+        let mut client = cluster.connect(leader % 3 + 1);
+        cluster.isolate(&[leader]);
+        client.send("BLPOP jobs 0");
+        client.half_close();
+        assert_eq!(client.reply(), "(disconnected)");
+        cluster.advance(seconds(5));
+        assert_eq!(cluster.call(leader % 3 + 1, "LLEN jobs"), "1");
+    });
+}
+
 /// The end of the stream follows all pipelined bytes, so the node must read them to detect the
 /// disconnect. The 8 MiB exceed the socket's buffer.
 #[test]
