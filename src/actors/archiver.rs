@@ -193,7 +193,7 @@ impl Archiver {
             let now = (self.env.clock)().wall.0;
             self.router.archive.send_modify(|status| {
                 let is_recent = status.newest.is_some_and(|at| now.saturating_sub(at.0) <= GAP_MS);
-                status.is_behind = !is_recent && !is_starting;
+                status.is_behind = !is_recent && (!is_starting || status.is_store_down);
             });
             match &self.router.archive.borrow().problem {
                 None => due = Instant::now() + WARNING_DELAY,

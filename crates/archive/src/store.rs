@@ -55,13 +55,18 @@ impl RetryingStore {
         loop {
             match request().await {
                 Err(ArchiveError::Unavailable(problem)) => self.pause(problem).await,
-                result => return result,
+                result => return self.on_answer(result),
             }
         }
     }
 
+    fn on_answer<T>(&self, result: Result<T>) -> Result<T> {
+        self.1.send_if_modified(|status| std::mem::take(&mut status.is_store_down));
+        result
+    }
+
     async fn pause(&self, problem: String) {
-        self.1.send_modify(|status| status.problem = Some(problem));
+        self.1.send_modify(|status| (status.is_store_down, status.problem) = (true, Some(problem)));
         tokio::time::sleep(Duration::from_secs(1)).await;
     }
 }
@@ -77,7 +82,7 @@ impl Store for RetryingStore {
             loop {
                 let problem = match self.0.get(name).await {
                     Err(ArchiveError::Unavailable(problem)) => problem,
-                    result => return result,
+                    result => return self.on_answer(result),
                 };
                 let is_alone = name != OWNER && self.0.get(OWNER).await.is_ok();
                 failures = if is_alone { failures + 1 } else { 0 };

@@ -89,6 +89,9 @@ pub(super) fn promote(
     }
     let location = args.location(file);
     if next.role == ClusterRole::Promoting && !args.force {
+        if next != state {
+            check_store(&cluster)?;
+        }
         check_eventual_tables(&cluster, state, location.as_ref()).reword(|problem| {
             format!(
                 "cannot restore the eventual tables: {problem}; nothing was changed, and --force \
@@ -371,6 +374,17 @@ impl PromoteArgs {
 fn has_eventual_tables(cluster: &Cluster) -> bool {
     let tables = ClusterTables::of(cluster);
     TableIndex::all().any(|table| tables.is_eventual(table))
+}
+
+/// Fails while the standby cannot reach its store. The promotion would otherwise wait for the store,
+/// and could then depose a primary that has recovered meanwhile.
+fn check_store(cluster: &Cluster) -> Result<(), Failure> {
+    let Some(report) = archive_report(cluster).filter(|report| report.is_store_down) else {
+        return Ok(());
+    };
+    let problem = report.problem.as_deref().unwrap_or("it has not responded");
+    let advice = if report.is_loading { "" } else { "; --force promotes the present state" };
+    Err(format!("the store does not work, so nothing was changed: {problem}{advice}").into())
 }
 
 /// Reads the eventual tables once before the takeover, so that a wrong option stops no primary.
