@@ -41,7 +41,12 @@ fn after_edit(before: &Users, edit: UsersEdit) -> Users {
 }
 
 fn after_copy(standby: &Users, primary: &Users) -> Users {
-    after_edit(standby, UsersEdit::Follow(primary.clone().into()))
+    after_copy_with_file(standby, primary, &[])
+}
+
+fn after_copy_with_file(standby: &Users, primary: &Users, file: &[(&str, &str)]) -> Users {
+    let (primary, configured) = (primary.clone().into(), users_with(file));
+    after_edit(standby, UsersEdit::Follow { primary, configured })
 }
 
 #[test]
@@ -114,10 +119,24 @@ fn protected_standby_keeps_its_administrators_only_if_the_primary_has_none() {
     let (anonymous, admin) = (("default", "on nopass ~app:* +@all"), "on >a ~* +@all");
     let file = [("default", "off"), ("ops", admin), ("app", "on >b ~* +@read")];
     let standby = after_start(&Users::default(), &file);
-    for (users, kept) in [(&[anonymous][..], "ops"), (&[anonymous, ("root", admin)], "root")] {
-        let standby = after_copy(&standby, &after_start(&Users::default(), users));
-        assert!(standby.all().keys().map(|name| &name[..]).eq([DEFAULT, kept.as_bytes()]));
+    for (rules, keeps_own) in [("on >c +slowlog|get", true), (admin, false)] {
+        let primary = after_start(&Users::default(), &[anonymous, ("other", rules)]);
+        let standby = after_copy(&standby, &primary);
+        assert_eq!(standby.get(b"ops").is_some(), keeps_own);
+        assert!(standby.get(b"app").is_none());
         assert!(standby.authenticate(DEFAULT, None).is_none());
+    }
+}
+
+#[test]
+fn standby_returns_to_its_declared_default_user_when_the_primary_drops_a_password() {
+    let secured = after_start(&Users::default(), &[("default", "on >old ~* +@all")]);
+    for rules in ["on nopass +ping", "on >own ~* +@all", "off"] {
+        let file = [("default", rules)];
+        let first = after_start(&Users::default(), &file);
+        let standby = after_copy_with_file(&first, &secured, &file);
+        assert_eq!(standby.all(), secured.all());
+        assert_eq!(after_copy_with_file(&standby, &Users::default(), &file).all(), first.all());
     }
 }
 

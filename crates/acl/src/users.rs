@@ -325,28 +325,34 @@ impl Users {
     /// There are two exceptions, so that a primary without passwords neither opens a protected
     /// standby nor locks its operators out:
     ///
-    /// - If the primary's default user needs no password, the standby's declared one stays, provided
-    ///   that it gives anonymous clients no access.
-    /// - The standby's declared administrators then stay too, unless the primary has others.
-    pub(super) fn follow(&mut self, primary: &Users) {
-        let declaration = |users: &Users| users.declared.get(&LATEST)?.get(DEFAULT).copied();
-        let is_protected = self.authenticate(DEFAULT, None).is_none_or(|user| {
-            !user.rights().allow_access() && declaration(self) != declaration(primary)
+    /// - If the primary's default user needs no password, the standby's declared one applies,
+    ///   provided that it gives anonymous clients no access.
+    /// - The standby's declared administrators then apply too, unless the primary has others.
+    ///
+    /// `configured` has the users in this node's files. The present users may be earlier copies from
+    /// the primary, whose passwords it has since revoked.
+    pub(super) fn follow(&mut self, primary: &Users, configured: &UserMap) {
+        let declaration =
+            |users: &Users, name: &[u8]| users.declared.get(&LATEST)?.get(name).copied();
+        let declared = self.by_name.iter().chain(configured);
+        let mut own: UserMap = declared
+            .filter(|(name, user)| declaration(self, name) == Some(fingerprint(&user.rules())))
+            .map(|(name, user)| (name.clone(), user.clone()))
+            .collect();
+        let is_protected = own.get(DEFAULT).is_some_and(|user| {
+            let is_shared = declaration(self, DEFAULT) == declaration(primary, DEFAULT);
+            !user.accepts(None) || !user.rights().allow_access() && !is_shared
         });
         let keeps_default = is_protected && primary.authenticate(DEFAULT, None).is_some();
-        let is_administrator = |(name, user): (&[u8], &User)| {
-            name != DEFAULT && user.is_on() && user.rights().allow_administration()
+        let is_administrator = |name: &[u8], user: &User| {
+            name != DEFAULT && user.is_on() && user.rights().allow_changing_users()
         };
-        let lacks_administrators =
-            !primary.by_name.iter().any(|(name, user)| is_administrator((name, user)));
-        let declared = self.declared.get(&LATEST).filter(|_| keeps_default);
-        let own = BTreeSet::from_iter(self.by_name.iter().filter_map(|(name, user)| {
-            let is_needed =
-                **name == *DEFAULT || lacks_administrators && is_administrator((name, user));
-            (is_needed && declared?.contains_key(name)).then(|| name.clone())
-        }));
-        let is_own = |name: &[u8]| own.contains(name);
-        self.by_name.retain(|name, _| is_own(name));
+        let has_others = primary.by_name.iter().any(|(name, user)| is_administrator(name, user));
+        own.retain(|name, user| {
+            keeps_default && (**name == *DEFAULT || !has_others && is_administrator(name, user))
+        });
+        let is_own = |name: &[u8]| own.contains_key(name);
+        self.by_name = own.clone();
         for (name, user) in primary.by_name.iter().filter(|(name, _)| !is_own(name)) {
             self.by_name.insert(name.clone(), user.clone());
             // This closes the connections of a user that was deleted and recreated between copies.

@@ -13,11 +13,10 @@ use crate::actors::messages::coordinator::{
 };
 use crate::actors::messages::execute::{Execute, ReplyTo};
 use crate::actors::messages::map_store::Edit;
-use crate::actors::messages::users::{Change, ChangeClient};
+use crate::actors::messages::users::{ChangeClient, FollowPrimary};
 use crate::actors::router::Router;
 use crate::net::credentials::random;
 use futures::future::LocalBoxFuture;
-use quorate_acl::edit::UsersEdit;
 use quorate_acl::users::Users;
 use quorate_archive::archive::{Archive, Found};
 use quorate_archive::archiver::{self, ArchiverSetup};
@@ -440,8 +439,8 @@ impl LocalCluster for Performer<'_> {
                 swap.await.map_err(no_catalog)?.then_some(()).ok_or(no_catalog(()))?;
             }
             let (reply, stored) = oneshot::channel();
-            self.router.users.do_send(Change(
-                UsersEdit::Follow(Users::parse(users).unwrap_or_default().into()),
+            self.router.users.do_send(FollowPrimary(
+                Users::parse(users).unwrap_or_default(),
                 ChangeClient { period: Period::INTERNAL, reply },
             ));
             stored

@@ -4,6 +4,7 @@ use super::bucket::SetMap;
 use actix::Message;
 use quorate_acl::edit::UsersEdit;
 use quorate_acl::lease::UsersGossip;
+use quorate_acl::users::Users;
 use quorate_base::error::Result;
 use quorate_base::ids::NodeId;
 use quorate_cluster::presence::Period;
@@ -13,7 +14,7 @@ use tokio::sync::oneshot;
 address! {
     /// The address of the UserStore.
     UserStoreAddress:
-    Change, Formed, Linked, Reload, Save, SetMap, UsersMessage,
+    Change, FollowPrimary, Formed, Linked, Reload, Save, SetMap, UsersMessage,
 }
 
 /// A notification that the cluster is formed, so the catalog can be queried.
@@ -46,6 +47,11 @@ pub struct ChangeClient {
 #[derive(Message)]
 #[rtype(result = "()")]
 pub struct Change(pub UsersEdit, pub ChangeClient);
+
+/// Replaces the users of a standby with these users of its primary.
+#[derive(Message)]
+#[rtype(result = "()")]
+pub struct FollowPrimary(pub Users, pub ChangeClient);
 
 /// Rereads the node's configuration files and replaces all users with the ones declared there.
 #[derive(Message)]

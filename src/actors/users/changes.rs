@@ -4,7 +4,7 @@
 
 use super::{BACK_DOOR, UserStore, has_back_door, is_open};
 use crate::actors::catalog::{CatalogClient, CatalogError};
-use crate::actors::messages::users::{Change, ChangeClient, Outcome, Reload, Save};
+use crate::actors::messages::users::{Change, ChangeClient, FollowPrimary, Outcome, Reload, Save};
 use actix::fut::{ActorFutureExt, WrapFuture};
 use actix::{AsyncContext, Context, Handler};
 use quorate_acl::edit::{Declarations, UsersEdit};
@@ -169,6 +169,16 @@ impl UserStore {
                 drop(client.reply.send(Err(format!("ERR {error}. The users are unchanged").into())))
             }
         }));
+    }
+}
+
+impl Handler<FollowPrimary> for UserStore {
+    type Result = ();
+
+    fn handle(&mut self, FollowPrimary(primary, client): FollowPrimary, ctx: &mut Context<Self>) {
+        let edit =
+            UsersEdit::Follow { primary: primary.into(), configured: self.configured.clone() };
+        self.handle(Change(edit, client), ctx);
     }
 }
 
