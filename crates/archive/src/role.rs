@@ -171,7 +171,8 @@ pub fn after(state: RoleState, outcome: Outcome) -> RoleState {
 /// # Errors
 /// The reason why the role does not permit the command, with a remedy.
 pub fn request(state: RoleState, command: Command) -> std::result::Result<RoleState, &'static str> {
-    let again = RoleState { epoch: state.then(state.role).epoch, ..state };
+    let RoleState { is_forced, promotion, .. } = state;
+    let again = RoleState { is_forced, promotion, ..state.then(state.role) };
     Ok(match (command, state.role) {
         (Command::Restart, _) => again,
         (Command::Restored, Restoring) => RoleState { role: Primary, ..again },
@@ -238,11 +239,13 @@ pub fn check_location(state: RoleState, own: Identity, found: &Found) -> Result<
                 .into()
         }
         Some(head) if is_writer && !state.is_forced => {
-            // An outdated cluster opens the archive only to be fenced. If it kept trying instead, it
-            // would begin its own archive as soon as the mount is missing.
+            // An old site opens the archive only to be fenced. If it kept trying instead, it would
+            // begin its own archive as soon as the mount is missing. A cluster that gets its
+            // `archive.url` later is no old site, and a wrong URL must not stop it.
             let is_known = state.archive.is_some()
                 || head.writer.id == own.id
-                || is_outdated(state, own, head);
+                || is_replaced(own, &head.writer)
+                || state.is_new_site && is_outdated(state, own, head);
             return if is_known { Ok(()) } else { Err(foreign()) };
         }
         Some(head) if head.writer.id == 0 => {
@@ -270,7 +273,7 @@ pub fn may_discard_data(state: RoleState, id: u64, writer: &ArchiveWriter) -> bo
     state.is_forced || inherited.is_some() && inherited == state.final_cut
 }
 
-/// Returns whether a primary must be fenced, given the archive's newest manifest. Besides a replaced
+/// Returns whether the Sentinels of a primary must not offer it, given the archive's newest manifest. Besides a replaced
 /// cluster, that is a site that has lost its disks, and has formed again as an empty primary after
 /// the promotion of its standby.
 pub fn is_outdated(state: RoleState, own: Identity, head: &Manifest) -> bool {

@@ -94,6 +94,9 @@ pub struct RoleState {
     /// The id of the archive that the cluster has written or loaded. The cluster refuses a location
     /// without that archive, because an unmounted directory looks just like a new one.
     pub archive: Option<u64>,
+    /// Whether the cluster has formed with an archive in its settings, and its role has not changed
+    /// since. It may then be an old site that has lost its disks.
+    pub is_new_site: bool,
     /// The segment and the time of the final cut of the cluster's last demotion in that archive.
     pub final_cut: Option<(u64, Millis)>,
 }
@@ -115,7 +118,7 @@ impl RoleState {
     #[must_use]
     pub fn then(self, role: ClusterRole) -> RoleState {
         let epoch = self.epoch.saturating_add(1);
-        RoleState { role, epoch, is_forced: false, promotion: None, ..self }
+        RoleState { role, epoch, is_forced: false, is_new_site: false, promotion: None, ..self }
     }
 
     /// Returns whether the cluster is a standby that has yet to finish its first load.

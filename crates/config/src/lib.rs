@@ -265,7 +265,7 @@ impl Config {
     pub fn first_role(&self) -> RoleState {
         let is_standby = self.archive.as_ref().is_some_and(|archive| archive.standby);
         let role = if is_standby { ClusterRole::Standby } else { ClusterRole::Primary };
-        RoleState { role, ..RoleState::default() }
+        RoleState { role, is_new_site: self.check_roles().is_ok(), ..RoleState::default() }
     }
 
     /// Checks that the cluster can be a standby.

@@ -128,3 +128,15 @@ fn only_a_primary_begins_an_archive_and_only_in_an_empty_location() {
     assert!(!accepts(Standby, location(0)));
     assert!(!accepts(Primary, Found { creator: None, is_established: false, ..location(1) }));
 }
+
+#[test]
+fn only_a_cluster_that_has_formed_with_its_url_is_taken_for_an_old_site() {
+    let mut found = location(2);
+    let accepts = |is_new_site, found: &Found| {
+        check_location(RoleState { is_new_site, ..state(Primary, None) }, OWN, found).is_ok()
+    };
+    assert!(!accepts(true, &found));
+    let former = [(3, Replacement { sequence: 4, final_cut: None })].into();
+    found.head.as_mut().unwrap().writer.former = former;
+    assert!(accepts(true, &found) && !accepts(false, &found));
+}
