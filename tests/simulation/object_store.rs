@@ -19,6 +19,8 @@ pub struct StoreState {
     pub is_down: bool,
     /// Whether the nodes reach another directory, as if a mount were missing.
     pub is_unmounted: bool,
+    /// Whether requests wait, as on a hung mount.
+    pub is_hung: bool,
     /// No object can be created whose name contains this text.
     pub refused: Option<&'static str>,
     /// The nodes cannot read the object with this name.
@@ -102,6 +104,9 @@ impl Directory {
             rng.u64(1..if fault == Some(0) { 4_000 } else { 30 }),
         ))
         .await;
+        while with_store(|state| state.is_hung) {
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
         let failed = || ArchiveError::Unavailable("the store is down".into());
         if fault == Some(1) || with_store(|state| state.is_down) {
             return Err(failed());

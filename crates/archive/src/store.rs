@@ -46,6 +46,9 @@ pub trait Store: Send + Sync {
     fn delete<'a>(&'a self, names: &'a [String]) -> BoxFuture<'a, Result<()>>;
 }
 
+/// How long a request may take before the status calls the store down. The request continues.
+const SILENCE_MAX: Duration = Duration::from_secs(5);
+
 /// A store whose requests are repeated for as long as it is unavailable. The status shows the
 /// problem meanwhile.
 pub struct RetryingStore(pub Box<dyn Store>, pub watch::Sender<ArchiveStatus>);
@@ -53,20 +56,29 @@ pub struct RetryingStore(pub Box<dyn Store>, pub watch::Sender<ArchiveStatus>);
 impl RetryingStore {
     async fn retry<'a, T>(&self, request: impl Fn() -> BoxFuture<'a, Result<T>>) -> Result<T> {
         loop {
-            match request().await {
+            match self.watch(request()).await {
                 Err(ArchiveError::Unavailable(problem)) => self.pause(problem).await,
-                result => return self.on_answer(result),
+                result => return result,
             }
         }
     }
 
-    fn on_answer<T>(&self, result: Result<T>) -> Result<T> {
-        self.1.send_if_modified(|status| std::mem::take(&mut status.is_store_down));
+    /// Runs one request, and reports whether the store responds. A hung mount fails no request.
+    async fn watch<T>(&self, mut request: BoxFuture<'_, Result<T>>) -> Result<T> {
+        let report = |is_down| self.1.send_modify(|status| status.is_store_down = is_down);
+        let result = match tokio::time::timeout(SILENCE_MAX, &mut request).await {
+            Ok(result) => result,
+            Err(_) => {
+                report(true);
+                request.await
+            }
+        };
+        report(matches!(result, Err(ArchiveError::Unavailable(_))));
         result
     }
 
     async fn pause(&self, problem: String) {
-        self.1.send_modify(|status| (status.is_store_down, status.problem) = (true, Some(problem)));
+        self.1.send_modify(|status| status.problem = Some(problem));
         tokio::time::sleep(Duration::from_secs(1)).await;
     }
 }
@@ -80,9 +92,9 @@ impl Store for RetryingStore {
         Box::pin(async move {
             let mut failures = 0;
             loop {
-                let problem = match self.0.get(name).await {
+                let problem = match self.watch(self.0.get(name)).await {
                     Err(ArchiveError::Unavailable(problem)) => problem,
-                    result => return self.on_answer(result),
+                    result => return result,
                 };
                 let is_alone = name != OWNER && self.0.get(OWNER).await.is_ok();
                 failures = if is_alone { failures + 1 } else { 0 };

@@ -20,7 +20,7 @@ pub struct ArchiveStatus {
     pub newest: Option<Millis>,
     /// Whether `newest` is more than 10 s old, or the operator must act before it can advance.
     pub is_behind: bool,
-    /// Whether the latest request to the store has failed, and is being repeated.
+    /// Whether the latest request to the store has failed, or has taken more than 5 s so far.
     pub is_store_down: bool,
     /// The number of gaps and of damaged periods since the archive began. A standby reports 0.
     pub gaps: u64,

@@ -977,13 +977,15 @@ fn demotion_is_refused_while_the_store_is_down() {
 }
 
 #[test]
-fn promotion_is_refused_while_the_store_is_down() {
+fn promotion_is_refused_while_the_store_is_down_or_hung() {
     on_two_nodes(|cluster, east, west| {
-        with_store(|store| store.is_down = true);
-        cluster.advance(seconds(2));
-        west.tool().admin_fails("promote --timeout 5s", "nothing was changed");
-        with_store(|store| store.is_down = false);
-        west.catch_up(east);
+        for (is_down, is_hung) in [(true, false), (false, true)] {
+            with_store(|store| (store.is_down, store.is_hung) = (is_down, is_hung));
+            cluster.advance(seconds(if is_hung { 7 } else { 2 }));
+            west.tool().admin_fails("promote --timeout 5s", "nothing was changed");
+            with_store(|store| (store.is_down, store.is_hung) = (false, false));
+            west.catch_up(east);
+        }
         assert!(west.tool().admin("promote").contains("promoted"));
     });
 }
