@@ -26,7 +26,7 @@ pub use self::keys::{Catalog, Command, CommandReply, TableKind};
 use self::admission::Remote;
 use self::budget::BodyBudget;
 use self::console::SessionPermits;
-use self::stream::WriteTimeoutStream;
+use self::stream::TimedStream;
 use super::buffers;
 use super::gate::Gate;
 use crate::metrics::{Sample, csv};
@@ -311,9 +311,8 @@ async fn handle_connection(
         .timer(TokioTimer::new())
         .header_read_timeout(header_timeout)
         .max_buf_size(HEAD_BYTES_MAX)
-        .half_close(true)
         .serve_connection(
-            TokioIo::new(WriteTimeoutStream::new(stream.io(), WRITE_TIMEOUT, is_behind)),
+            TokioIo::new(TimedStream::new(stream.io(), WRITE_TIMEOUT, is_behind)),
             service,
         );
     connection.await.map_err(io::Error::other)

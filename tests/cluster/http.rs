@@ -293,18 +293,6 @@ fn strong_table_has_one_value_per_key() {
 }
 
 #[test]
-fn client_that_half_closes_gets_its_response() {
-    let cluster = Cluster::start_in_memory_with(TABLES);
-    for _ in 0..10 {
-        let mut stream = dial(cluster.ports(1).http);
-        let head = "PUT /tables/0/keys/k HTTP/1.1\r\nhost: localhost\r\ncontent-length: 1";
-        stream.write_all(format!("{head}\r\n\r\n1").as_bytes()).unwrap();
-        stream.shutdown(std::net::Shutdown::Write).unwrap();
-        assert!(read_to_end(&mut stream).starts_with("HTTP/1.1 204"));
-    }
-}
-
-#[test]
 fn concurrent_siblings_are_all_returned_and_replaced() {
     let cluster = Cluster::start_in_memory_with(TABLES);
     let api = Api::of(&cluster, 1);

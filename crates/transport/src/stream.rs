@@ -12,8 +12,14 @@ use std::mem::MaybeUninit;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, ready};
+use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_rustls::TlsStream;
+
+/// How long a request that a disconnect would cancel continues after the end of the client's input.
+/// A client that has closed only its sending half looks just like one that has given up. The former
+/// should get its reply, and the latter's request should not run after an outage.
+pub const HALF_CLOSE_GRACE: Duration = Duration::from_millis(250);
 
 /// The maximum number of bytes encrypted or decrypted at a time.
 const STEP_BYTES: usize = 64 << 10;

@@ -24,6 +24,7 @@ use quorate_commands::blocked::{BlockedCall, Pop, QueuedKey, is_failure, is_nil}
 use quorate_commands::is_replaced;
 use quorate_commands::reply::Reply;
 use quorate_commands::spec::WRITE;
+use quorate_transport::stream::HALF_CLOSE_GRACE;
 use quorate_txn::protocol::{TxnRequest, TxnResult};
 use std::future::poll_fn;
 use std::io;
@@ -47,11 +48,6 @@ const STALL: Duration = Duration::from_millis(250);
 /// How long a consumer sleeps before it checks in: see [`BlockedCall::check_in`]. A consumer that
 /// is served sooner saves that write.
 const CHECK_IN_DELAY: Duration = Duration::from_millis(100);
-
-/// How long a command that has not had to wait continues after the end of the client's input. A
-/// client that has closed only its sending half looks just like one that has given up. The limit
-/// keeps a leader's outage from popping an element for the latter.
-const HALF_CLOSE_GRACE: Duration = Duration::from_millis(250);
 
 /// A leader's pending answer to a blocked client's request to join the wait queues of its keys.
 type PendingJoin = Pin<Box<dyn Future<Output = io::Result<(PartitionId, Replies)>>>>;

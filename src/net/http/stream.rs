@@ -1,6 +1,8 @@
-//! A write timeout for HTTP connections. Responses stay in memory until the client reads them, so a
-//! client that stops reading is disconnected.
+//! Timers for HTTP connections. Responses stay in memory until the client reads them, so a client
+//! that stops reading is disconnected. The end of a client's input cancels its request, so it is
+//! reported late enough for the response to a client that has closed only its sending half.
 
+use quorate_transport::stream::HALF_CLOSE_GRACE;
 use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::sync::Arc;
@@ -10,24 +12,26 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Sleep, sleep};
 
-/// A stream whose writes fail once they have been blocked for too long.
-pub(super) struct WriteTimeoutStream<S> {
+/// A stream whose writes fail once they have been blocked for too long, and whose end is delayed.
+pub(super) struct TimedStream<S> {
     stream: S,
     timeout: Duration,
     /// The timer that runs while a write is blocked.
     timer: Option<Pin<Box<Sleep>>>,
+    /// The timer that starts at the end of the input.
+    grace: Option<Pin<Box<Sleep>>>,
     /// Whether a write is currently blocked. The accept loop reads it, and prefers to evict other
     /// connections.
     is_write_blocked: Arc<AtomicBool>,
 }
 
-impl<S: AsyncWrite + Unpin> WriteTimeoutStream<S> {
+impl<S: AsyncWrite + Unpin> TimedStream<S> {
     pub(super) fn new(
         stream: S,
         timeout: Duration,
         is_write_blocked: Arc<AtomicBool>,
-    ) -> WriteTimeoutStream<S> {
-        WriteTimeoutStream { stream, timeout, timer: None, is_write_blocked }
+    ) -> TimedStream<S> {
+        TimedStream { stream, timeout, timer: None, grace: None, is_write_blocked }
     }
 
     /// Polls `write`, and fails if it has been blocked for longer than the timeout.
@@ -49,7 +53,7 @@ impl<S: AsyncWrite + Unpin> WriteTimeoutStream<S> {
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for WriteTimeoutStream<S> {
+impl<S: AsyncWrite + Unpin> AsyncWrite for TimedStream<S> {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -81,13 +85,19 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for WriteTimeoutStream<S> {
     }
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for WriteTimeoutStream<S> {
+impl<S: AsyncRead + Unpin> AsyncRead for TimedStream<S> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_read(context, buffer)
+        let room = buffer.remaining();
+        ready!(Pin::new(&mut self.stream).poll_read(context, buffer))?;
+        if room > 0 && buffer.remaining() == room {
+            let grace = self.grace.get_or_insert_with(|| Box::pin(sleep(HALF_CLOSE_GRACE)));
+            ready!(grace.as_mut().poll(context));
+        }
+        Poll::Ready(Ok(()))
     }
 }
 
@@ -103,7 +113,7 @@ mod tests {
             let (near, mut far) = duplex(16);
             let is_write_blocked = Arc::new(AtomicBool::new(false));
             let mut near =
-                WriteTimeoutStream::new(near, Duration::from_millis(100), is_write_blocked.clone());
+                TimedStream::new(near, Duration::from_millis(100), is_write_blocked.clone());
             near.write_all(&[0; 16]).await.expect("the buffer has space");
             // A pause shorter than the timeout is tolerated.
             let mut taken = [0; 16];

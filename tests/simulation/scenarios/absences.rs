@@ -1,13 +1,15 @@
 //! A node that its peers had given up starts no request from before its absence.
 
 use crate::client::http;
-use crate::plan::{CLIENT_PORT, CLUSTER_PORT};
+use crate::plan::{CLIENT_PORT, CLUSTER_PORT, HTTP_PORT, host};
 use crate::scripted::{
     ABSENT, Client, Cluster, Condition, LinkKind, Point, Rule, Setup, ms, mset, seconds,
 };
+use quorate_transport::socket::{TcpStream, shut_down};
 use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 const CLOSED: &str = "(disconnected)";
 
@@ -381,5 +383,25 @@ fn client_that_half_closes_gets_its_replies() {
         client.send_all(&["MSET a 1 b 2", "INCR a", "GET b"]);
         client.half_close();
         assert_eq!([(); 4].map(|()| client.reply()), ["OK", "2", "\"2\"", CLOSED]);
+    });
+}
+
+#[test]
+fn http_client_that_half_closes_gets_its_response() {
+    setup().run(|cluster| {
+        let response = Rc::new(Cell::new(String::new()));
+        let result = response.clone();
+        cluster.spawn(async move {
+            let mut stream = TcpStream::connect((host(1), HTTP_PORT)).await.unwrap();
+            let head = format!("Host: {}\r\nContent-Length: 1", host(1));
+            let request = format!("PUT /tables/0/keys/a HTTP/1.1\r\n{head}\r\n\r\n1");
+            stream.write_all(request.as_bytes()).await.unwrap();
+            shut_down(&stream);
+            let mut text = String::new();
+            stream.read_to_string(&mut text).await.unwrap();
+            result.set(text);
+        });
+        cluster.advance(seconds(1));
+        assert!(response.take().starts_with("HTTP/1.1 204"));
     });
 }
