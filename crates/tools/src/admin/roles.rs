@@ -37,6 +37,9 @@ const NODE_WAIT: Duration = Duration::from_secs(3);
 /// How long a primary may take to show that it can write its archive.
 const ARCHIVE_WAIT: Duration = Duration::from_secs(15);
 
+/// How long a standby may take to repeat a failed request to its store.
+const STORE_WAIT: Duration = Duration::from_secs(3);
+
 /// The number of addresses that a question names.
 const ADDRESSES_SHOWN: usize = 3;
 
@@ -90,7 +93,7 @@ pub(super) fn promote(
     let location = args.location(file);
     if next.role == ClusterRole::Promoting && !args.force {
         if next != state {
-            check_store(&cluster)?;
+            check_store(&mut cluster)?;
         }
         check_eventual_tables(&cluster, state, location.as_ref()).reword(|problem| {
             format!(
@@ -378,13 +381,21 @@ fn has_eventual_tables(cluster: &Cluster) -> bool {
 
 /// Fails while the standby cannot reach its store. The promotion would otherwise wait for the store,
 /// and could then depose a primary that has recovered meanwhile.
-fn check_store(cluster: &Cluster) -> Result<(), Failure> {
-    let Some(report) = archive_report(cluster).filter(|report| report.is_store_down) else {
-        return Ok(());
-    };
-    let problem = report.problem.as_deref().unwrap_or("it has not responded");
-    let advice = if report.is_loading { "" } else { "; --force promotes the present state" };
-    Err(format!("the store does not work, so nothing was changed: {problem}{advice}").into())
+fn check_store(cluster: &mut Cluster) -> Result<(), Failure> {
+    let begun = Instant::now();
+    while let Some(report) = archive_report(cluster).filter(|report| report.is_store_down) {
+        if begun.elapsed() >= STORE_WAIT {
+            let problem = report.problem.as_deref().unwrap_or("it has not responded");
+            let mut text = format!("the store does not work, so nothing was changed: {problem}");
+            if !report.is_loading {
+                text += "; --force promotes the present state";
+            }
+            return Err(text.into());
+        }
+        blocking::sleep(POLL_INTERVAL);
+        cluster.refresh_statuses();
+    }
+    Ok(())
 }
 
 /// Reads the eventual tables once before the takeover, so that a wrong option stops no primary.
