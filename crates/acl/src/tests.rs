@@ -137,6 +137,19 @@ fn standby_returns_to_its_declared_default_user_when_the_primary_drops_a_passwor
         let standby = after_copy_with_file(&first, &secured, &file);
         assert_eq!(standby.all(), secured.all());
         assert_eq!(after_copy_with_file(&standby, &Users::default(), &file).all(), first.all());
+        let unknown = after_copy(&standby, &Users::default());
+        assert!(!unknown.get(DEFAULT).unwrap().is_on(), "a node with older files opens nothing");
+    }
+}
+
+#[test]
+fn shared_password_stays_revoked_when_the_primary_admits_anonymous_clients() {
+    let file = [("default", "on >leaked ~* +@all")];
+    let first = after_start(&Users::default(), &file);
+    for rights in ["+ping", "+@read"] {
+        let words = ["default", "reset", "on", "nopass", "~*", rights];
+        let primary = after_edit(&first, UsersEdit::Set(ArgvBuf::from_iter(words)));
+        assert_eq!(after_copy_with_file(&first, &primary, &file).all(), primary.all());
     }
 }
 

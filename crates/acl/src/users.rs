@@ -325,8 +325,8 @@ impl Users {
     /// There are two exceptions, so that a primary without passwords neither opens a protected
     /// standby nor locks its operators out:
     ///
-    /// - If the primary's default user needs no password, the standby's declared one applies,
-    ///   provided that it gives anonymous clients no access.
+    /// - If the primary gives anonymous clients access, and the standby declares another default user
+    ///   that does not, the standby's applies.
     /// - The standby's declared administrators then apply too, unless the primary has others.
     ///
     /// `configured` has the users in this node's files. The present users may be earlier copies from
@@ -339,11 +339,14 @@ impl Users {
             .filter(|(name, user)| declaration(self, name) == Some(fingerprint(&user.rules())))
             .map(|(name, user)| (name.clone(), user.clone()))
             .collect();
-        let is_protected = own.get(DEFAULT).is_some_and(|user| {
-            let is_shared = declaration(self, DEFAULT) == declaration(primary, DEFAULT);
-            !user.accepts(None) || !user.rights().allow_access() && !is_shared
-        });
-        let keeps_default = is_protected && primary.authenticate(DEFAULT, None).is_some();
+        // This node's files may be older than the declaration. An unknown user counts as disabled.
+        if declaration(self, DEFAULT).is_some() && !own.contains_key(DEFAULT) {
+            own.extend(User::new(DEFAULT).map(|user| (DEFAULT.into(), Arc::new(user))));
+        }
+        let is_open = |user: &Arc<User>| user.accepts(None) && user.rights().allow_access();
+        let keeps_default = declaration(self, DEFAULT) != declaration(primary, DEFAULT)
+            && primary.get(DEFAULT).is_some_and(is_open)
+            && own.get(DEFAULT).is_some_and(|user| !is_open(user));
         let is_administrator = |name: &[u8], user: &User| {
             name != DEFAULT && user.is_on() && user.rights().allow_changing_users()
         };
