@@ -287,7 +287,11 @@ async fn handle_connection(
     };
     let router = TowerToHyperService::new(router);
     let requests = AtomicUsize::new(1);
+    let stream = TimedStream::new(stream.io(), WRITE_TIMEOUT, is_behind);
+    let has_request = stream.has_request.clone();
     let service = service_fn(move |mut request: Request<Incoming>| {
+        let has_request = has_request.clone();
+        has_request.store(true, Ordering::Relaxed);
         let (period, gate) = (gate.renew(period), gate.clone());
         request.extensions_mut().insert(Remote { period, ..remote.clone() });
         let (response, busy) = (router.call(request), busy.clone());
@@ -301,6 +305,7 @@ async fn handle_connection(
                     .insert(header::CONNECTION, HeaderValue::from_static("close"));
             }
             busy.store(false, Ordering::Relaxed);
+            has_request.store(false, Ordering::Relaxed);
             for (name, value) in RESPONSE_HEADERS {
                 response.headers_mut().insert(name, HeaderValue::from_static(value));
             }
@@ -311,10 +316,7 @@ async fn handle_connection(
         .timer(TokioTimer::new())
         .header_read_timeout(header_timeout)
         .max_buf_size(HEAD_BYTES_MAX)
-        .serve_connection(
-            TokioIo::new(TimedStream::new(stream.io(), WRITE_TIMEOUT, is_behind)),
-            service,
-        );
+        .serve_connection(TokioIo::new(stream), service);
     connection.await.map_err(io::Error::other)
 }
 

@@ -23,6 +23,8 @@ pub(super) struct TimedStream<S> {
     /// Whether a write is currently blocked. The accept loop reads it, and prefers to evict other
     /// connections.
     is_write_blocked: Arc<AtomicBool>,
+    /// Whether a request awaits its response. An idle connection frees its place without a delay.
+    pub(super) has_request: Arc<AtomicBool>,
 }
 
 impl<S: AsyncWrite + Unpin> TimedStream<S> {
@@ -31,7 +33,8 @@ impl<S: AsyncWrite + Unpin> TimedStream<S> {
         timeout: Duration,
         is_write_blocked: Arc<AtomicBool>,
     ) -> TimedStream<S> {
-        TimedStream { stream, timeout, timer: None, grace: None, is_write_blocked }
+        let has_request = Arc::default();
+        TimedStream { stream, timeout, timer: None, grace: None, is_write_blocked, has_request }
     }
 
     /// Polls `write`, and fails if it has been blocked for longer than the timeout.
@@ -93,7 +96,12 @@ impl<S: AsyncRead + Unpin> AsyncRead for TimedStream<S> {
     ) -> Poll<io::Result<()>> {
         let room = buffer.remaining();
         ready!(Pin::new(&mut self.stream).poll_read(context, buffer))?;
-        if room > 0 && buffer.remaining() == room {
+        let has_ended = room > 0 && buffer.remaining() == room;
+        if has_ended && self.timer.is_some() {
+            // The blocked write wakes the task, and has its own timeout.
+            return Poll::Pending;
+        }
+        if has_ended && self.has_request.load(Ordering::Relaxed) {
             let grace = self.grace.get_or_insert_with(|| Box::pin(sleep(HALF_CLOSE_GRACE)));
             ready!(grace.as_mut().poll(context));
         }
@@ -104,7 +112,21 @@ impl<S: AsyncRead + Unpin> AsyncRead for TimedStream<S> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use futures::FutureExt;
     use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex};
+
+    #[tokio::test]
+    async fn end_of_input_waits_only_for_a_request_or_a_blocked_write() {
+        let (near, mut far) = duplex(16);
+        far.shutdown().await.expect("the client closes its half");
+        let mut near = TimedStream::new(near, Duration::from_secs(60), Arc::default());
+        let has_ended = |near: &mut TimedStream<_>| near.read(&mut [0]).now_or_never().is_some();
+        assert!(has_ended(&mut near));
+        near.has_request.store(true, Ordering::Relaxed);
+        assert!(!has_ended(&mut near));
+        near.has_request.store(false, Ordering::Relaxed);
+        assert!(near.write_all(&[0; 17]).now_or_never().is_none() && !has_ended(&mut near));
+    }
 
     #[test]
     fn write_times_out_when_client_does_not_read() {
