@@ -66,8 +66,9 @@ const UPLOADING: &str = "snapshots are being uploaded";
 /// The fixed inputs of an archiver.
 #[derive(Clone, Debug)]
 pub struct ArchiverSetup {
-    /// Whether the cluster has stopped accepting writes, so that the archiver stores a final cut.
-    pub is_demoting: bool,
+    /// The role's epoch if the cluster has stopped accepting writes. The archiver then stores a
+    /// final cut.
+    pub demotion: Option<u32>,
     /// The partition with the catalog, if it has a log.
     pub catalog: Option<PartitionId>,
     /// How long each moment stays restorable.
@@ -91,9 +92,14 @@ pub async fn run(
     setup: &ArchiverSetup,
     status: &watch::Sender<ArchiveStatus>,
 ) -> Result<Option<(u64, Millis)>> {
+    // Another node has finished this demotion. A further segment would revoke its final cut, on
+    // which the standby's promotion may already rely.
+    if setup.demotion.is_some() && head.writer.final_epoch == setup.demotion {
+        return Ok(head.newest);
+    }
     let (stored, mut draft) = (head.mark.sequence, head);
     draft.advance();
-    draft.writer.is_final = false;
+    draft.writer.final_epoch = None;
     draft.token = source.renew_token(draft.token).await?;
     draft.catalog = setup.catalog.map_or(Catalog::None, Catalog::Partition);
     let archiver = Archiver {
@@ -361,7 +367,7 @@ impl LogWriter<'_> {
             let (begun, volume) = (Instant::now(), draft.borrow().mark.volume);
             draft.borrow_mut().mark.uptime = self.archiver.uptime();
             self.round(begun).await?;
-            if draft.borrow().writer.is_final {
+            if draft.borrow().writer.final_epoch.is_some() {
                 return Ok(());
             }
             // The replicas have limited memory for entries, so a bulk load needs shorter rounds.
@@ -375,7 +381,7 @@ impl LogWriter<'_> {
     /// has changed.
     async fn round(&mut self, begun: Instant) -> Result<()> {
         let Archiver { source, draft, uploads, is_edited, .. } = self.archiver;
-        let (scope, is_demoting) = (source.scope(), self.archiver.setup.is_demoting);
+        let (scope, is_demoting) = (source.scope(), self.archiver.setup.demotion.is_some());
         let (strong, others): (Vec<_>, Vec<_>) = scope.keys().partition(|id| scope[id].is_in_cuts);
         let (mut time, mut ends) = (source.now(), self.poll(&strong).await);
         // The logs of unchanged partitions still end at the last cut, and a lone partition is
@@ -453,7 +459,8 @@ impl LogWriter<'_> {
             if is_demoting && !(is_listed && draft.borrow().is_self_contained(&scope)) {
                 awaited.get_or_insert(UPLOADING.into());
             }
-            draft.borrow_mut().writer.is_final = is_demoting && awaited.is_none();
+            draft.borrow_mut().writer.final_epoch =
+                self.archiver.setup.demotion.filter(|_| awaited.is_none());
             self.store_segment().await?;
             (self.scope, self.reached) = (scope, reached);
         }
@@ -482,7 +489,7 @@ impl LogWriter<'_> {
             source.send(
                 *source.replicas(*id).first()?,
                 *id,
-                Request::End { is_demoting: self.archiver.setup.is_demoting },
+                Request::End { is_demoting: self.archiver.setup.demotion.is_some() },
             ),
         )
         .await

@@ -122,7 +122,7 @@ impl Manifest {
         let (lost, from) = (LostObject::Segment(last), self.last_restorable());
         self.advance();
         let first = std::mem::replace(&mut self.mark.sequence, last);
-        self.writer.is_final = false;
+        self.writer.final_epoch = None;
         self.break_chains(&lost);
         self.record_damage(Damage { object: lost.name(), first, from, end: None });
     }

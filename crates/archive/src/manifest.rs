@@ -129,8 +129,8 @@ pub struct ArchiveWriter {
     pub promoted_at: Millis,
     /// The clusters that have been replaced, by id. They must stop accepting writes.
     pub former: BTreeMap<u64, Replacement>,
-    /// Whether the writer had stopped accepting writes before this cut.
-    pub is_final: bool,
+    /// The epoch of the writer's demotion, if it had stopped accepting writes before this cut.
+    pub final_epoch: Option<u32>,
     /// Whether the writer began with all acknowledged writes.
     pub is_lossless: bool,
 }
@@ -415,14 +415,15 @@ impl Manifest {
         self.advance();
         let (writer, is_own) = (&self.writer, self.writer.id == id);
         let is_lossless = !is_forced
-            && (writer.is_final || is_own && (writer.is_lossless || self.has_cut_of_writer()));
+            && (writer.final_epoch.is_some()
+                || is_own && (writer.is_lossless || self.has_cut_of_writer()));
         // A forced promotion may follow one that took over, and then could not catch up.
         if is_own && is_forced && !self.has_cut_of_writer() {
             let timeline = self.writer.timeline;
             let last = self.writer.former.values_mut().filter(|one| one.sequence == timeline);
             last.for_each(|one| one.final_cut = None);
         }
-        (self.writer.is_final, self.writer.is_lossless) = (false, is_lossless);
+        (self.writer.final_epoch, self.writer.is_lossless) = (None, is_lossless);
         if !is_own || is_forced {
             let final_cut = self.newest.filter(|_| is_lossless);
             let replacement = Replacement { sequence: self.mark.sequence, final_cut };

@@ -173,7 +173,7 @@ impl Performer<'_> {
             return Ok(Outcome::Found(archive.id()));
         }
         let setup = ArchiverSetup {
-            is_demoting,
+            demotion: is_demoting.then_some(self.state.epoch),
             catalog: self.catalog(),
             retention: self.config.retention,
             segment_bytes: limit(

@@ -1,11 +1,12 @@
 //! A second cluster that follows the archive, and its promotion.
 
 use super::backups::write_filler;
-use crate::object_store::{directory, with_store};
+use crate::object_store::{directory, inspect, with_store};
 use crate::plan::{SENTINEL_PORT, host};
 use crate::scripted::{Client, Cluster, Rule, Setup, TIMEOUT, ms, seconds, show};
 use fastrand::Rng;
-use quorate_archive::archive::segment_name;
+use futures::FutureExt;
+use quorate_archive::archive::{Archive, segment_name};
 use quorate_archive::role::Command;
 use quorate_base::archive::{ArchiveStatus, ClusterRole};
 use quorate_resp::Value;
@@ -1105,6 +1106,26 @@ fn primary_with_a_cancelled_demotion_outlasts_a_rollback_of_its_promotion() {
         west.restart();
         west.wait_status(|status| status.newest.is_some() || status.role == ClusterRole::Fenced);
         assert_eq!(west.call("INCR b"), "1");
+    });
+}
+
+#[test]
+fn repeated_demotion_keeps_its_final_cut() {
+    on_two_nodes(|cluster, east, west| {
+        let is_final = || {
+            let archive = Archive::open(inspect("a"), None).now_or_never().unwrap().unwrap();
+            archive.head().now_or_never().unwrap().unwrap().unwrap().writer.final_epoch.is_some()
+        };
+        cluster.request_role(&east.nodes, Command::Demote);
+        while !is_final() {
+            cluster.advance(ms(1));
+        }
+        cluster.kill(1);
+        let stored = segments();
+        east.restart();
+        east.wait_status(|status| status.role == ClusterRole::Standby);
+        assert_eq!(segments(), stored);
+        assert!(west.tool().admin("promote").contains("no write is lost"));
     });
 }
 
