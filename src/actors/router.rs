@@ -431,14 +431,8 @@ impl Router {
 
     /// Records another node's report of a partition's leader. This node learns of its own
     /// leadership only from its own replica.
-    ///
-    /// A partition without a log has no elections. If its former node announced it late, no
-    /// later term would correct that, so only a node that holds it can be its leader.
     pub fn record_reported_leader(&self, partition: PartitionId, node: NodeId, term: Term) {
-        let class = self.map.load().0.schema.class_of(partition);
-        let has_left = class.is_some_and(|class| !class.is_logged())
-            && !self.topology.placement().holds(partition, node);
-        if node != self.node && !has_left {
+        if node != self.node {
             self.record_leader(partition, node, term);
         }
     }
