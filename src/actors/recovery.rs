@@ -12,7 +12,7 @@ use quorate_base::error::{Corrupt, Damaged, Declined, Error, Result};
 use quorate_base::ids::{Incarnation, Millis, NodeId, Now, PartitionId, TableIndex};
 use quorate_base::schema::Stage;
 use quorate_cluster::map::ClusterMap;
-use quorate_cluster::placement::Placement;
+use quorate_cluster::placement::{Placement, first_term_at};
 use quorate_cluster::version::OLDEST;
 use quorate_commands::{Redis, seal};
 use quorate_config::{Class, Config, Durability};
@@ -850,7 +850,9 @@ fn setup(
     // A new group must exceed the terms of the partition's earlier ones, which other nodes
     // remember.
     let first_term = match voters[..] {
-        [_] if !map.schema.class_of(id).is_some_and(Class::is_logged) => replica.held.since << 16,
+        [_] if !map.schema.class_of(id).is_some_and(Class::is_logged) => {
+            first_term_at(replica.held.since).0
+        }
         [only] if only.generation() > 1 => only.generation().into(),
         _ => 0,
     };

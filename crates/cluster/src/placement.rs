@@ -17,7 +17,7 @@
 //! three therefore never passes through two, where the loss of either would stop the partition.
 
 use quorate_base::error::Damaged;
-use quorate_base::ids::{NodeId, PartitionId, ReplicaId};
+use quorate_base::ids::{NodeId, PartitionId, ReplicaId, Term};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt;
@@ -44,6 +44,10 @@ pub struct Assignment {
     /// group twice.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub founders: Vec<ReplicaId>,
+    /// The lowest term in which a node may claim to lead. It is set when an in-memory partition is
+    /// abandoned, because its new node holds no election that could outrank the old node's claim.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lowest_term: Option<Term>,
     /// The move in progress.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub moving: Option<Move>,
@@ -139,6 +143,12 @@ impl Move {
         after.extend(arriving);
         after
     }
+}
+
+/// Returns the first term of the group that moves an in-memory partition, from the revision of the
+/// cluster map that starts the move. It exceeds the terms of all earlier moves.
+pub fn first_term_at(revision: u64) -> Term {
+    Term(revision << 16)
 }
 
 /// Returns whether a group may switch from the voters `before` to the voters `after`.

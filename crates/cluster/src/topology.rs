@@ -97,19 +97,20 @@ impl Topology {
     }
 
     /// Replaces the placement. A partition is assumed to be led by its new preferred leader if it
-    /// has no announced one, or if that node has lost its replica.
+    /// has no valid announcement, or if the announced node has lost its replica.
     pub fn set_placement(&self, placement: Arc<Placement>) {
         let earlier = self.placement.load();
         for deleted in earlier.partitions().filter(|id| placement.assignment(*id).is_none()) {
             self.leaders[deleted.index()].store(0, Ordering::Relaxed);
         }
-        for id in placement.partitions() {
+        for (id, assignment) in placement.iter() {
             let leader = &self.leaders[id.index()];
             let update = |known| {
                 let known = Leadership(known);
                 let has_left =
                     earlier.holds(id, known.node()) && !placement.holds(id, known.node());
-                (has_left || known.term() == Term(0)).then(|| Leadership::assumed(&placement, id).0)
+                let is_announced = known.term() >= assignment.lowest_term.unwrap_or(Term(1));
+                (has_left || !is_announced).then(|| Leadership::assumed(&placement, id).0)
             };
             let _ = leader.fetch_update(Ordering::Relaxed, Ordering::Relaxed, update);
         }
@@ -153,7 +154,7 @@ impl Topology {
     }
 
     /// Records a partition's leader in a term. Returns false and changes nothing unless the term is
-    /// later than the known one.
+    /// later than the known one, and the placement permits it.
     pub fn learn(&self, partition: PartitionId, node: NodeId, term: Term) -> bool {
         let Some(leader) = self.leaders.get(partition.index()) else { return false };
         if Leadership(leader.load(Ordering::Relaxed)).term() >= term {
@@ -161,7 +162,9 @@ impl Topology {
         }
         // The term of a deleted partition must not pass to the next partition with its index.
         let placement = self.placement.load();
-        if placement.assignments.range(partition..).next().is_some_and(|(id, _)| *id != partition) {
+        if let Some((id, assignment)) = placement.assignments.range(partition..).next()
+            && (*id != partition || assignment.lowest_term > Some(term))
+        {
             return false;
         }
         let announced = Leadership::new(node, term).0;

@@ -5,7 +5,7 @@
 use super::controller::has_quorum;
 use super::pending_split::SplitPhase;
 use super::{ClusterMap, Member, MemberState, planner, repartition, tables};
-use crate::placement::{Assignment, MovePhase};
+use crate::placement::{Assignment, MovePhase, first_term_at};
 use quorate_base::archive::RoleState;
 use quorate_base::class::{Class, REPLICAS};
 use quorate_base::error::Declined;
@@ -442,7 +442,8 @@ fn abandon(
         if source != node && !is_handed_over || !is_selected(map, id) {
             continue;
         }
-        if is_handed_over && map.schema.class_of(id).is_some_and(Class::is_logged) {
+        let is_logged = map.schema.class_of(id).is_some_and(Class::is_logged);
+        if is_handed_over && is_logged {
             return Err(Declined(format!(
                 "node {source} was handing partition {id} over to node {node}: try again in 15 s. If \
                  this error remains, stop node {source}, run `admin recover --node {source} --lost \
@@ -462,10 +463,14 @@ fn abandon(
             return Err(Declined(format!("no node can take partition {id}: add a node first")));
         };
         *count += 1;
-        let (replicas, since) = (vec![to], [(to, map.revision + 1)].into());
-        map.placement
-            .assignments
-            .insert(id, Assignment { replicas, since, ..Assignment::default() });
+        let revision = map.revision + 1;
+        let assignment = Assignment {
+            replicas: vec![to],
+            since: [(to, revision)].into(),
+            lowest_term: (!is_logged).then(|| first_term_at(revision)),
+            ..Assignment::default()
+        };
+        map.placement.assignments.insert(id, assignment);
     }
     Ok(())
 }

@@ -2,12 +2,14 @@ use super::controller::{Controller, ControllerAction};
 use super::edit::{self, MapEdit};
 use super::reports::{LeaderReport, ReportDetails};
 use super::*;
-use crate::placement::{MovePhase, MoveResult};
+use crate::placement::{MovePhase, MoveResult, first_term_at};
+use crate::topology::Topology;
 use quorate_base::class::TableMode;
-use quorate_base::ids::{TABLES, TableIndex};
+use quorate_base::ids::{TABLES, TableIndex, Term};
 use quorate_base::node::Advertise;
 use quorate_base::schema::TableOptions;
 use quorate_testkit::rng::SeededRng;
+use std::sync::Arc;
 
 const PARTITION_BYTES: u64 = 1 << 20;
 
@@ -536,6 +538,31 @@ fn move_to_a_failed_node_is_abandoned_in_either_phase() {
         model.controller.set_reachable(NodeId(4), false);
         model.settle();
         assert_eq!(model.counts(), [12, 12, 12, 0], "{phase:?}");
+    }
+}
+
+#[test]
+fn late_announcement_does_not_take_back_an_abandoned_in_memory_partition() {
+    let mut model = Model::of(3, 3, 1);
+    let tables = vec![(Class::IN_MEMORY, TableOptions::default()); TABLES];
+    model.map.schema = Schema::new(Some(3), &tables);
+    let id = PartitionId(1);
+    let (old, before) = (model.map.placement.replicas(id)[0], model.map.placement.clone());
+    let late = Term(first_term_at(model.map.revision).0 + 2);
+    model.controller.set_reachable(old, false);
+    model.edit(&[MapEdit::Abandon(old)]).unwrap();
+    let after = Arc::new(model.map.placement.clone());
+    let new = after.replicas(id)[0];
+
+    // The target of an unfinished move may announce itself too, and either may precede the map.
+    for claimant in [old, NodeId(9)] {
+        let topology = Topology::new(Arc::new(before.clone()));
+        assert!(topology.learn(id, claimant, late));
+        topology.set_placement(after.clone());
+        assert!(!topology.learn(id, claimant, late));
+        assert_eq!(topology.leader(id), Some(new));
+        let next_move = first_term_at(model.map.revision + 1);
+        assert!(topology.learn(id, new, next_move));
     }
 }
 
