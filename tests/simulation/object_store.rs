@@ -8,6 +8,7 @@ use quorate_archive::error::{ArchiveError, Result};
 use quorate_archive::store::Store;
 use std::cell::RefCell;
 use std::fs;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tempfile::TempDir;
@@ -19,6 +20,8 @@ pub struct StoreState {
     pub is_down: bool,
     /// Whether the nodes reach another directory, as if a mount were missing.
     pub is_unmounted: bool,
+    /// The requests that reach that directory in any case, by their value of `requests`.
+    pub unmounted_requests: Range<u64>,
     /// Whether requests wait, as on a hung mount.
     pub is_hung: bool,
     /// No object can be created whose name contains this text.
@@ -85,7 +88,10 @@ struct Directory {
 
 impl Directory {
     fn path(&self, name: &str) -> PathBuf {
-        match self.is_faulty && with_store(|state| state.is_unmounted) {
+        let is_unmounted = with_store(|state| {
+            state.is_unmounted || state.unmounted_requests.contains(&state.requests)
+        });
+        match self.is_faulty && is_unmounted {
             true => directory("mount point").join(name),
             false => self.root.join(name),
         }

@@ -162,11 +162,6 @@ impl Performer<'_> {
         let (archive, head) = self.open().await?;
         let Some(head) = head else { return self.begin_archive(&archive).await };
         if head.writer.id != self.own.id {
-            // A mount that was missing for one request can have shown an old stray. A needless
-            // takeover would count as forced, and fence the other site.
-            if archive.head().await?.is_some_and(|head| head.writer.id == self.own.id) {
-                return Err(ArchiveError::Unavailable("the location has changed".into()));
-            }
             return self.take_over_again(&archive).await;
         }
         if self.state.archive.is_none() {

@@ -1,16 +1,19 @@
 //! A second cluster that follows the archive, and its promotion.
 
 use super::backups::write_filler;
-use crate::object_store::{directory, inspect, with_store};
+use crate::object_store::{directory, inspect, open, with_store};
 use crate::plan::{SENTINEL_PORT, host};
 use crate::scripted::{Client, Cluster, Rule, Setup, TIMEOUT, ms, seconds, show};
 use fastrand::Rng;
 use futures::FutureExt;
 use quorate_archive::archive::{Archive, segment_name};
+use quorate_archive::codec::Codec;
 use quorate_archive::role::Command;
 use quorate_base::archive::{ArchiveStatus, ClusterRole};
 use quorate_resp::Value;
+use quorate_transport::socket::blocking::block_on;
 use std::fs;
+use std::ops::Range;
 
 const ARCHIVE: &str = "archive: { url: a }";
 const STANDBY: &str = "archive: { url: a, standby: true }";
@@ -1117,15 +1120,40 @@ fn repeated_demotion_keeps_its_final_cut() {
             archive.head().now_or_never().unwrap().unwrap().unwrap().writer.final_epoch.is_some()
         };
         cluster.request_role(&east.nodes, Command::Demote);
-        while !is_final() {
-            cluster.advance(ms(1));
-        }
+        cluster.step_until("the final cut is stored", is_final);
         cluster.kill(1);
         let stored = segments();
         east.restart();
         east.wait_status(|status| status.role == ClusterRole::Standby);
         assert_eq!(segments(), stored);
         assert!(west.tool().admin("promote").contains("no write is lost"));
+    });
+}
+
+#[test]
+fn mount_that_is_missing_for_a_moment_shows_no_earlier_writer() {
+    on_two_nodes(|cluster, east, west| {
+        let stray = segment_name(segments() - 1);
+        let copy = directory("mount point").join(&stray);
+        fs::create_dir_all(copy.parent().unwrap()).unwrap();
+        fs::copy(directory("a").join(&stray), copy).unwrap();
+        east.tool().admin("demote");
+        west.tool().admin("promote");
+        cluster.kill_all(&[1, 4]);
+        let writer_during = |outage: Range<u64>| {
+            with_store(|store| (store.requests, store.unmounted_requests) = (0, outage));
+            let codec = Codec { id: 0, key: None };
+            let (_, found) = block_on(Archive::resume(open("a").unwrap(), codec)).ok()?;
+            found.head.filter(|_| found.is_established).map(|head| head.writer.id)
+        };
+        let present = writer_during(0..0).unwrap();
+        let requests = with_store(|store| store.requests);
+        for first in 1..=requests {
+            for last in first..=requests {
+                let writer = writer_during(first..last + 1);
+                assert!(writer.is_none_or(|id| id == present), "requests {first} to {last}");
+            }
+        }
     });
 }
 
