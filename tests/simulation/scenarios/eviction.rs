@@ -152,7 +152,9 @@ fn keys_of_a_failed_node_become_misses_and_never_return() {
 #[ignore = "slow: run .ci/extended exhaustive"]
 fn cache_makes_room_for_one_partition_in_all_the_others() {
     for nodes in [1, 3] {
-        Setup::new().nodes(nodes).with("threads: 4").with("partitions: 12").run(|cluster| {
+        // Each thread leads one partition.
+        let partitions = format!("partitions: {}", 4 * nodes);
+        Setup::new().nodes(nodes).with("threads: 4").with(&partitions).run(|cluster| {
             let mut client = cluster.connect(1);
             assert_eq!(client.call("CONFIG SET maxmemory 24mb maxmemory-policy allkeys-lru"), "OK");
             let mut write = |prefix: &str, keys: usize, bytes: usize| {
@@ -173,8 +175,16 @@ fn cache_makes_room_for_one_partition_in_all_the_others() {
             };
             write("old", 14_000, 2_000);
             assert_eq!(cluster.call(1, &write("large", 1, 2_500_000)), "1");
-            let kept: usize = cluster.call(1, &write("{tag}", 3_000, 2_000)).parse().unwrap();
-            assert!(kept > 1_500, "{kept} of the newest 3,000 keys remain");
+            // Which of its keys the partition keeps is up to the policy. If it had to make room by
+            // itself, it would not grow.
+            let id = cluster.partition_of("{tag}");
+            let keys = || {
+                let replica = cluster.replicas(1).into_iter().find(|one| one["id"] == id);
+                replica.unwrap()["items"].as_u64().unwrap()
+            };
+            let before = keys();
+            write("{tag}", 3_000, 2_000);
+            assert!(keys() > before + 1_000, "it grew from {before} to {} keys", keys());
         });
     }
 }
