@@ -42,7 +42,7 @@ impl Rights {
     fn allow_any(&self, is_selected: impl Fn(&Spec) -> bool) -> bool {
         let mut numbers =
             all_specs().filter(|spec| is_selected(spec)).map(|spec| INDEX.number(spec));
-        numbers.any(|number| self.selectors().any(|one| one.allows_command(number, b"")))
+        numbers.any(|number| self.selectors().any(|one| one.allows_some_call(number)))
     }
 
     /// Returns whether `ACL SETUSER` is allowed, with which a user can give itself any permission.

@@ -127,6 +127,11 @@ impl Selector {
                 .any(|(of, word)| *of == number && word.eq_ignore_ascii_case(first))
     }
 
+    /// Returns whether a command is allowed with at least one first argument.
+    pub(super) fn allows_some_call(&self, number: usize) -> bool {
+        self.commands.has(number) || self.first_arguments.iter().any(|(of, _)| *of == number)
+    }
+
     /// Returns whether a single pattern matches `key` and grants all the `needed` access.
     #[inline]
     pub(super) fn allows_key(&self, key: &[u8], needed: KeyUse) -> bool {

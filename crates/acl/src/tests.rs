@@ -131,7 +131,7 @@ fn protected_standby_keeps_its_administrators_only_if_the_primary_has_none() {
 #[test]
 fn standby_returns_to_its_declared_default_user_when_the_primary_drops_a_password() {
     let secured = after_start(&Users::default(), &[("default", "on >old ~* +@all")]);
-    for rules in ["on nopass +ping", "on >own ~* +@all", "off"] {
+    for rules in ["on nopass +ping", "on >own ~* &* +@all", "off"] {
         let file = [("default", rules)];
         let first = after_start(&Users::default(), &file);
         let standby = after_copy_with_file(&first, &secured, &file);
@@ -143,13 +143,20 @@ fn standby_returns_to_its_declared_default_user_when_the_primary_drops_a_passwor
 }
 
 #[test]
-fn shared_password_stays_revoked_when_the_primary_admits_anonymous_clients() {
+fn password_of_a_standby_grants_no_more_than_its_open_primary_grants_to_anyone() {
     let file = [("default", "on >leaked ~* +@all")];
     let first = after_start(&Users::default(), &file);
-    for rights in ["+ping", "+@read"] {
+    for (rights, is_open) in [("+ping", false), ("+@read", true), ("+get|secret", true)] {
         let words = ["default", "reset", "on", "nopass", "~*", rights];
-        let primary = after_edit(&first, UsersEdit::Set(ArgvBuf::from_iter(words)));
-        assert_eq!(after_copy_with_file(&first, &primary, &file).all(), primary.all());
+        let edited = after_edit(&first, UsersEdit::Set(ArgvBuf::from_iter(words)));
+        let declared = after_start(&first, &[("default", &words[2..].join(" "))]);
+        for primary in [edited, declared] {
+            let standby = after_copy_with_file(&first, &primary, &file);
+            let [ours, theirs] = [&standby, &primary].map(|users| users.get(DEFAULT).unwrap());
+            assert_eq!(ours.rights(), theirs.rights(), "{rights}");
+            assert_eq!(ours.restrictions(), theirs.restrictions());
+            assert_eq!(ours.accepts(None), !is_open, "{rights}");
+        }
     }
 }
 

@@ -325,28 +325,34 @@ impl Users {
     /// There are two exceptions, so that a primary without passwords neither opens a protected
     /// standby nor locks its operators out:
     ///
-    /// - If the primary gives anonymous clients access, and the standby declares another default user
-    ///   that does not, the standby's applies.
+    /// - If the primary gives anonymous clients access, and the standby declares a default user that
+    ///   does not, the standby's applies. Its password grants only what the primary grants to anyone,
+    ///   so it is harmless even if the primary once shared it and has revoked it.
     /// - The standby's declared administrators then apply too, unless the primary has others.
     ///
     /// `configured` has the users in this node's files. The present users may be earlier copies from
     /// the primary, whose passwords it has since revoked.
     pub(super) fn follow(&mut self, primary: &Users, configured: &UserMap) {
-        let declaration =
-            |users: &Users, name: &[u8]| users.declared.get(&LATEST)?.get(name).copied();
+        let declaration = |name: &[u8]| self.declared.get(&LATEST)?.get(name).copied();
         let declared = self.by_name.iter().chain(configured);
         let mut own: UserMap = declared
-            .filter(|(name, user)| declaration(self, name) == Some(fingerprint(&user.rules())))
+            .filter(|(name, user)| declaration(name) == Some(fingerprint(&user.rules())))
             .map(|(name, user)| (name.clone(), user.clone()))
             .collect();
         // This node's files may be older than the declaration. An unknown user counts as disabled.
-        if declaration(self, DEFAULT).is_some() && !own.contains_key(DEFAULT) {
+        if declaration(DEFAULT).is_some() && !own.contains_key(DEFAULT) {
             own.extend(User::new(DEFAULT).map(|user| (DEFAULT.into(), Arc::new(user))));
         }
         let is_open = |user: &Arc<User>| user.accepts(None) && user.rights().allow_access();
-        let keeps_default = declaration(self, DEFAULT) != declaration(primary, DEFAULT)
-            && primary.get(DEFAULT).is_some_and(is_open)
-            && own.get(DEFAULT).is_some_and(|user| !is_open(user));
+        let mut keeps_default = false;
+        if let Some(open) = primary.get(DEFAULT).filter(|user| is_open(user))
+            && let Some(protected) = own.get_mut(DEFAULT).filter(|user| !is_open(user))
+        {
+            keeps_default = true;
+            if !protected.passwords().is_empty() {
+                *protected = Arc::new(protected.with_rights_of(open));
+            }
+        }
         let is_administrator = |name: &[u8], user: &User| {
             name != DEFAULT && user.is_on() && user.rights().allow_changing_users()
         };
