@@ -24,6 +24,8 @@ pub struct StoreState {
     pub unmounted_requests: Range<u64>,
     /// Whether requests wait, as on a hung mount.
     pub is_hung: bool,
+    /// The time that each request takes at least.
+    pub delay: Duration,
     /// No object can be created whose name contains this text.
     pub refused: Option<&'static str>,
     /// The nodes cannot read the object with this name.
@@ -101,14 +103,14 @@ impl Directory {
         if !self.is_faulty {
             return request();
         }
-        let (mut rng, percent) = with_store(|state| {
+        let (mut rng, percent, delay) = with_store(|state| {
             state.requests += 1;
-            (fastrand::Rng::with_seed(state.requests), state.fault_percent)
+            (fastrand::Rng::with_seed(state.requests), state.fault_percent, state.delay)
         });
         let fault = (rng.u8(..100) < percent).then(|| rng.u8(..3));
-        tokio::time::sleep(Duration::from_millis(
-            rng.u64(1..if fault == Some(0) { 4_000 } else { 30 }),
-        ))
+        tokio::time::sleep(
+            delay + Duration::from_millis(rng.u64(1..if fault == Some(0) { 4_000 } else { 30 })),
+        )
         .await;
         while with_store(|state| state.is_hung) {
             tokio::time::sleep(Duration::from_millis(100)).await;

@@ -132,13 +132,11 @@ impl Archive {
         if !is_identified && let Some(last) = archive.last_sequence().await? {
             is_identified = archive.identify(&segment_name(last)).await?.is_some();
         }
-        let head = match creator {
-            Some(_) => archive.head().await?,
-            None => archive.unchecked_head().await?,
-        };
-        let is_established = match &head {
-            Some(head) if creator.is_none() => archive.has_history(head).await?,
-            _ => creator.is_some(),
+        let head = archive.unchecked_head().await?;
+        let is_established = match (creator, &head) {
+            (Some(_), _) => archive.check_location().await.map(|()| true)?,
+            (None, Some(head)) => archive.has_history(head).await?,
+            (None, None) => false,
         };
         let id = is_identified.then(|| archive.id());
         Ok((archive, Found { id, creator, head, is_established }))
@@ -160,23 +158,20 @@ impl Archive {
 
     /// Returns the newest manifest, which names the cluster that may write. If the newest segments
     /// are damaged, returns the manifest that stands in for them.
-    ///
-    /// A mount can vanish and return between two checks of the location. The mount point may then
-    /// show an old stray that names an earlier writer, which would fence the present one. Two reads
-    /// in a row must therefore agree on the writer.
     pub async fn head(&self) -> Result<Option<Manifest>> {
-        let read = async || {
-            let head = self.unchecked_head().await;
-            self.check_location().await.and(head)
-        };
-        let writer = |head: &Option<Manifest>| head.as_ref().map(|head| head.writer.id);
-        let mut earlier = read().await?;
-        loop {
-            let later = read().await?;
-            if writer(&earlier) == writer(&later) {
-                return Ok(earlier.into_iter().chain(later).max_by_key(|head| head.mark.sequence));
-            }
-            earlier = later;
+        // An old stray could name an earlier writer, and so fence the present one.
+        self.check_location().await?;
+        let head = self.unchecked_head().await?;
+        self.check_location().await.map(|()| head)
+    }
+
+    /// Fails unless another read names the same writer. Call this before concluding that another
+    /// cluster has taken over. A mount can vanish and return between two checks of the location,
+    /// and the mount point may have an old stray from an earlier writer.
+    pub async fn confirm_writer(&self, id: u64) -> Result<()> {
+        match self.head().await?.is_some_and(|head| head.writer.id == id) {
+            true => Ok(()),
+            false => Err(ArchiveError::Unavailable("the archive's writer has changed".into())),
         }
     }
 

@@ -143,6 +143,8 @@ pub struct Replacement {
     /// The segment and the time of the replaced cluster's final cut, if the other one has begun
     /// with it. Otherwise the replaced cluster must keep its data.
     pub final_cut: Option<(u64, Millis)>,
+    /// The epoch of the demotion that has stored that cut.
+    pub final_epoch: Option<u32>,
 }
 
 /// The period since the archive was last up to date.
@@ -423,10 +425,11 @@ impl Manifest {
             let last = self.writer.former.values_mut().filter(|one| one.sequence == timeline);
             last.for_each(|one| one.final_cut = None);
         }
-        (self.writer.final_epoch, self.writer.is_lossless) = (None, is_lossless);
+        let final_epoch = self.writer.final_epoch.take();
+        self.writer.is_lossless = is_lossless;
         if !is_own || is_forced {
             let final_cut = self.newest.filter(|_| is_lossless);
-            let replacement = Replacement { sequence: self.mark.sequence, final_cut };
+            let replacement = Replacement { sequence: self.mark.sequence, final_cut, final_epoch };
             self.writer.former.insert(std::mem::replace(&mut self.writer.id, id), replacement);
             self.writer.timeline = self.mark.sequence;
             (self.chains, self.finder, self.token, self.uploading_since) = Default::default();

@@ -265,6 +265,16 @@ pub fn is_replaced(own: Identity, writer: &ArchiveWriter) -> bool {
     writer.id != own.id && writer.former.contains_key(&own.id)
 }
 
+/// Returns the final cut of the present demotion, if another cluster has already taken over from
+/// that cut. The demotion is then complete, although its node failed before it could store the role.
+pub fn inherited_cut(
+    state: RoleState,
+    own: Identity,
+    writer: &ArchiveWriter,
+) -> Option<(u64, Millis)> {
+    writer.former.get(&own.id).filter(|one| one.final_epoch == Some(state.epoch))?.final_cut
+}
+
 /// Returns whether a former primary may replace its own data with that of the archive's writer.
 /// That writer must have begun with exactly the final cut. A number would not identify the cut,
 /// because an archive that has lost segments uses their numbers again.

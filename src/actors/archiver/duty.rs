@@ -162,7 +162,12 @@ impl Performer<'_> {
         let (archive, head) = self.open().await?;
         let Some(head) = head else { return self.begin_archive(&archive).await };
         if head.writer.id != self.own.id {
-            return self.take_over_again(&archive).await;
+            // A needless takeover would count as forced, and fence the other site.
+            archive.confirm_writer(head.writer.id).await?;
+            return match role::inherited_cut(self.state, self.own, &head.writer) {
+                Some(cut) => Ok(Outcome::Demoted(Some(cut))),
+                None => self.take_over_again(&archive).await,
+            };
         }
         if self.state.archive.is_none() {
             return Ok(Outcome::Found(archive.id()));

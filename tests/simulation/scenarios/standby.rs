@@ -1,17 +1,16 @@
 //! A second cluster that follows the archive, and its promotion.
 
 use super::backups::write_filler;
-use crate::object_store::{directory, inspect, open, with_store};
+use crate::object_store::{directory, inspect, with_store};
 use crate::plan::{SENTINEL_PORT, host};
 use crate::scripted::{Client, Cluster, Rule, Setup, TIMEOUT, ms, seconds, show};
 use fastrand::Rng;
 use futures::FutureExt;
 use quorate_archive::archive::{Archive, segment_name};
-use quorate_archive::codec::Codec;
+use quorate_archive::manifest::ArchiveWriter;
 use quorate_archive::role::Command;
 use quorate_base::archive::{ArchiveStatus, ClusterRole};
 use quorate_resp::Value;
-use quorate_transport::socket::blocking::block_on;
 use std::fs;
 use std::ops::Range;
 
@@ -1025,6 +1024,11 @@ fn segments() -> u64 {
     fs::read_dir(directory("a/log/0000000")).unwrap().count() as u64
 }
 
+fn writer() -> ArchiveWriter {
+    let archive = Archive::open(inspect("a"), None).now_or_never().unwrap().unwrap();
+    archive.head().now_or_never().unwrap().unwrap().unwrap().writer
+}
+
 /// Runs a story on a primary and a standby with one node each.
 fn on_two_nodes(story: impl Fn(&Cluster, &Site<'_>, &Site<'_>) + Send + Sync) {
     Setup::new().nodes(1).with(ARCHIVE).with("partitions: 1").run(|cluster| {
@@ -1114,45 +1118,71 @@ fn primary_with_a_cancelled_demotion_outlasts_a_rollback_of_its_promotion() {
 
 #[test]
 fn repeated_demotion_keeps_its_final_cut() {
+    for is_promoted_first in [false, true] {
+        on_two_nodes(|cluster, east, west| {
+            let is_final = || writer().final_epoch.is_some();
+            let promote = || assert!(west.tool().admin("promote").contains("no write is lost"));
+            cluster.request_role(&east.nodes, Command::Demote);
+            cluster.step_until("the final cut is stored", is_final);
+            cluster.kill(1);
+            is_promoted_first.then(promote);
+            let stored = segments();
+            east.restart();
+            east.wait_status(|status| status.role == ClusterRole::Standby);
+            assert!(is_promoted_first || segments() == stored);
+            (!is_promoted_first).then(promote);
+            east.catch_up(west);
+        });
+    }
+}
+
+#[test]
+fn mount_that_is_missing_for_a_moment_fences_no_site() {
     on_two_nodes(|cluster, east, west| {
-        let is_final = || {
-            let archive = Archive::open(inspect("a"), None).now_or_never().unwrap().unwrap();
-            archive.head().now_or_never().unwrap().unwrap().unwrap().writer.final_epoch.is_some()
+        let switch = |from: &Site<'_>, to: &Site<'_>| {
+            from.tool().admin("demote");
+            to.tool().admin("promote");
+            from.catch_up(to);
         };
-        cluster.request_role(&east.nodes, Command::Demote);
-        cluster.step_until("the final cut is stored", is_final);
-        cluster.kill(1);
-        let stored = segments();
-        east.restart();
-        east.wait_status(|status| status.role == ClusterRole::Standby);
-        assert_eq!(segments(), stored);
-        assert!(west.tool().admin("promote").contains("no write is lost"));
+        switch(east, west);
+        let stray = segment_name(segments() - 1);
+        let bytes = fs::read(directory("a").join(&stray)).unwrap();
+        switch(west, east);
+        cluster.kill(4);
+        let timeline = writer().timeline;
+        let change_role = |commands: &[Command], role, outage: Range<u64>| {
+            let _ = fs::remove_dir_all(directory("mount point"));
+            let path = directory("mount point").join(&stray);
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
+            fs::write(path, &bytes).unwrap();
+            commands.iter().for_each(|command| cluster.request_role(&east.nodes, *command));
+            with_store(|store| (store.requests, store.unmounted_requests) = (0, outage));
+            cluster.advance(seconds(5));
+            east.wait_status(|status| status.role == role);
+        };
+        // Finding the newest segment takes three requests.
+        for outage in (1..20).map(|first| first..first + 3) {
+            change_role(&[Command::Demote, Command::Promote], ClusterRole::Primary, outage.clone());
+            change_role(&[Command::Restart], ClusterRole::Primary, outage.clone());
+            change_role(&[Command::Demote], ClusterRole::Standby, 0..0);
+            change_role(&[Command::Restart], ClusterRole::Standby, outage);
+            change_role(&[Command::Promote], ClusterRole::Primary, 0..0);
+        }
+        assert_eq!(writer().timeline, timeline, "a needless takeover begins a new timeline");
     });
 }
 
 #[test]
-fn mount_that_is_missing_for_a_moment_shows_no_earlier_writer() {
+fn replaced_site_is_not_offered_while_its_store_is_slow() {
     on_two_nodes(|cluster, east, west| {
-        let stray = segment_name(segments() - 1);
-        let copy = directory("mount point").join(&stray);
-        fs::create_dir_all(copy.parent().unwrap()).unwrap();
-        fs::copy(directory("a").join(&stray), copy).unwrap();
-        east.tool().admin("demote");
-        west.tool().admin("promote");
-        cluster.kill_all(&[1, 4]);
-        let writer_during = |outage: Range<u64>| {
-            with_store(|store| (store.requests, store.unmounted_requests) = (0, outage));
-            let codec = Codec { id: 0, key: None };
-            let (_, found) = block_on(Archive::resume(open("a").unwrap(), codec)).ok()?;
-            found.head.filter(|_| found.is_established).map(|head| head.writer.id)
-        };
-        let present = writer_during(0..0).unwrap();
-        let requests = with_store(|store| store.requests);
-        for first in 1..=requests {
-            for last in first..=requests {
-                let writer = writer_during(first..last + 1);
-                assert!(writer.is_none_or(|id| id == present), "requests {first} to {last}");
-            }
+        cluster.kill(1);
+        west.tool().admin("promote --force");
+        cluster.kill(4);
+        with_store(|store| store.delay = ms(400));
+        east.restart();
+        for _ in 0..100 {
+            assert!(!east.offer().0);
+            cluster.advance(ms(100));
         }
     });
 }

@@ -76,7 +76,7 @@ fn forced_promotion_takes_over_later_unless_a_later_one_has() {
 fn primary_deposes_only_an_earlier_writer_that_has_missed_its_promotion() {
     let promotion = Some(Promotion { promoted_at: Millis(20), ..Promotion::default() });
     let primary = RoleState { promotion, ..state(Primary, Some(7)) };
-    let replacement = Replacement { sequence: 4, final_cut: None };
+    let replacement = Replacement { sequence: 4, final_cut: None, final_epoch: None };
     for (ms, replaced, stays) in [(10, 3, true), (30, 3, false), (10, OWN.id, false)] {
         let mut head = location(2).head.unwrap();
         (head.writer.promoted_at, head.writer.former) =
@@ -93,7 +93,7 @@ fn demoted_cluster_discards_its_data_only_after_a_lossless_promotion_from_its_fi
     let cut = |sequence, ms| Some((sequence, Millis(ms)));
     let demoted = after(state(Demoting, Some(7)), Outcome::Demoted(cut(9, 50)));
     let discards = |state, final_cut| {
-        let former = [(1, Replacement { sequence: 30, final_cut })].into();
+        let former = [(1, Replacement { sequence: 30, final_cut, final_epoch: None })].into();
         may_discard_data(state, 1, &ArchiveWriter { former, ..ArchiveWriter::default() })
     };
     let cases = [cut(9, 50), cut(9, 40), cut(29, 40), cut(4, 40), None];
@@ -136,7 +136,7 @@ fn only_a_cluster_that_has_formed_with_its_url_is_taken_for_an_old_site() {
         check_location(RoleState { is_new_site, ..state(Primary, None) }, OWN, found).is_ok()
     };
     assert!(!accepts(true, &found));
-    let former = [(3, Replacement { sequence: 4, final_cut: None })].into();
+    let former = [(3, Replacement { sequence: 4, final_cut: None, final_epoch: None })].into();
     found.head.as_mut().unwrap().writer.former = former;
     assert!(accepts(true, &found) && !accepts(false, &found));
 }
