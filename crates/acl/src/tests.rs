@@ -129,33 +129,60 @@ fn protected_standby_keeps_its_administrators_only_if_the_primary_has_none() {
 }
 
 #[test]
-fn standby_returns_to_its_declared_default_user_when_the_primary_drops_a_password() {
-    let secured = after_start(&Users::default(), &[("default", "on >old ~* +@all")]);
-    for rules in ["on nopass +ping", "on >own ~* &* +@all", "off"] {
-        let file = [("default", rules)];
+fn standby_keeps_its_protection_unchanged_while_its_primary_is_open() {
+    for own in ["on >own ~* &* +@all", "on >own ~pub:* +get", "on nopass +ping", "off"] {
+        let file = [("default", own), ("ops", "on >a +@all")];
         let first = after_start(&Users::default(), &file);
-        let standby = after_copy_with_file(&first, &secured, &file);
-        assert_eq!(standby.all(), secured.all());
-        assert_eq!(after_copy_with_file(&standby, &Users::default(), &file).all(), first.all());
-        let unknown = after_copy(&standby, &Users::default());
-        assert!(!unknown.get(DEFAULT).unwrap().is_on(), "a node with older files opens nothing");
+        let mut standby = first.clone();
+        for rights in ["+@all", "+@all -@admin", "+get|secret"] {
+            let rules = format!("on nopass ~* {rights}");
+            let primary = after_start(&Users::default(), &[("default", &rules)]);
+            standby = after_copy_with_file(&standby, &primary, &file);
+            assert_eq!(standby.all(), first.all(), "{own}, {rights}");
+        }
     }
 }
 
 #[test]
-fn password_of_a_standby_grants_no_more_than_its_open_primary_grants_to_anyone() {
-    let file = [("default", "on >leaked ~* +@all")];
+fn standby_returns_to_its_anonymous_user_when_the_primary_drops_a_password() {
+    let secured = after_start(&Users::default(), &[("default", "on >old ~* +@all")]);
+    let file = [("default", "on nopass +ping")];
     let first = after_start(&Users::default(), &file);
-    for (rights, is_open) in [("+ping", false), ("+@read", true), ("+get|secret", true)] {
-        let words = ["default", "reset", "on", "nopass", "~*", rights];
-        let edited = after_edit(&first, UsersEdit::Set(ArgvBuf::from_iter(words)));
-        let declared = after_start(&first, &[("default", &words[2..].join(" "))]);
-        for primary in [edited, declared] {
-            let standby = after_copy_with_file(&first, &primary, &file);
-            let [ours, theirs] = [&standby, &primary].map(|users| users.get(DEFAULT).unwrap());
-            assert_eq!(ours.rights(), theirs.rights(), "{rights}");
-            assert_eq!(ours.restrictions(), theirs.restrictions());
-            assert_eq!(ours.accepts(None), !is_open, "{rights}");
+    let standby = after_copy_with_file(&first, &secured, &file);
+    assert_eq!(standby.all(), secured.all());
+    assert_eq!(after_copy_with_file(&standby, &Users::default(), &file).all(), first.all());
+    let unknown = after_copy(&standby, &Users::default());
+    assert!(!unknown.get(DEFAULT).unwrap().is_on(), "a node with older files opens nothing");
+}
+
+#[test]
+fn open_standby_stays_open_on_a_node_without_its_declarations() {
+    let open = after_start(&Users::default(), &[("default", "on nopass ~* &* +@all")]);
+    assert!(after_copy(&after_copy(&open, &open), &open).are_open());
+}
+
+#[test]
+fn revoked_passwords_stay_revoked_when_the_primary_admits_anonymous_clients() {
+    let file = [("default", "on >leaked ~* +@all"), ("ops", "on >leaked ~* +@all")];
+    let first = after_start(&Users::default(), &file);
+    let open = ["default", "reset", "on", "nopass", "~*", "+@read"];
+    let edited = after_edit(&first, UsersEdit::Set(ArgvBuf::from_iter(open)));
+    let edited = after_edit(&edited, UsersEdit::Delete(ArgvBuf::from_iter(["ops"])));
+    let declared = after_start(&first, &[("default", &open[2..].join(" "))]);
+    let restarted = Users::parse(&after_copy_with_file(&first, &first, &file).text().0).unwrap();
+    let demoted = edited.clone();
+    for primary in [&edited, &declared] {
+        for standby in [&restarted, &demoted] {
+            let standby = after_copy_with_file(standby, primary, &file);
+            assert!(standby.all().values().all(|user| !user.is_on()));
+            assert_eq!(after_copy_with_file(&standby, primary, &file), standby);
+
+            // A changed declaration applies again, and so does none.
+            for file in [&[("default", "on >new +@all")][..], &[]] {
+                let standby = after_copy_with_file(&after_start(&standby, file), primary, file);
+                let expected = users_with(file).into_values().next();
+                assert_eq!(standby.get(DEFAULT), expected.as_ref().or(primary.get(DEFAULT)));
+            }
         }
     }
 }

@@ -122,15 +122,6 @@ impl User {
         Ok(user)
     }
 
-    /// Returns a user with the passwords and flags of this one, and the rights of `other`.
-    pub(super) fn with_rights_of(&self, other: &User) -> User {
-        User {
-            rights: other.rights.clone(),
-            restrictions: other.restrictions.clone(),
-            ..self.clone()
-        }
-    }
-
     fn apply(&mut self, rule: &[u8]) -> Result<(), RuleError> {
         let hash = || PasswordHash::parse(&rule[1..]).ok_or(NO_HASH);
         match &rule.to_ascii_lowercase()[..] {

@@ -17,6 +17,7 @@
 //! user app on #9f86… ~app:* resetchannels -@all +@read
 //! declared 2 app 5c1f…   hash of node 2's declaration of app; node 0 means the latest applied
 //! overtaken 2 77b0…      hash of declarations applied elsewhere, which node 2 must not reapply
+//! superseded app 5c1f…   hash of a standby's declaration, which its primary's users have replaced
 //! created app 3          the revision that created this user
 //! setting maxmemory 512  an override, whose value is the rest of the line
 //! setting last-backup 17 the Unix second of the last complete backup, which is not an override
@@ -83,6 +84,8 @@ pub struct Users {
     /// For each node, the fingerprints of declarations that were already applied through another
     /// node, oldest first. Loading one of them later changes no user.
     already_applied: BTreeMap<NodeId, Vec<u64>>,
+    /// The declarations that a copy of the primary's users has replaced.
+    superseded: Fingerprints,
     created: BTreeMap<Arc<[u8]>, u64>,
     /// The values of the overridden settings, by name. No value contains a line break.
     overrides: BTreeMap<String, String>,
@@ -97,6 +100,7 @@ impl Default for Users {
             by_name: UserMap::new(),
             declared: BTreeMap::new(),
             already_applied: BTreeMap::new(),
+            superseded: BTreeMap::new(),
             created: BTreeMap::new(),
             overrides: BTreeMap::new(),
             last_backup: 0,
@@ -136,6 +140,9 @@ impl Users {
                     let node = NodeId(number(node, 10)?.try_into().ok()?);
                     users.already_applied.entry(node).or_default().push(number(print, 16)?);
                 }
+                [b"superseded", name, print] => {
+                    users.superseded.insert(name.into(), number(print, 16)?);
+                }
                 [b"created", name, at] => drop(users.created.insert(name.into(), number(at, 10)?)),
                 _ => return None,
             }
@@ -165,6 +172,9 @@ impl Users {
                     .iter()
                     .flat_map(|print| format!("overtaken {node} {print:x}\n").into_bytes()),
             );
+        }
+        for (name, print) in &self.superseded {
+            text.extend([&b"superseded "[..], name, format!(" {print:x}\n").as_bytes()].concat());
         }
         for (name, at) in &self.created {
             text.extend([&b"created "[..], name, format!(" {at}\n").as_bytes()].concat());
@@ -322,37 +332,30 @@ impl Users {
     /// Replaces the users of a standby with those of its primary. The standby's declarations stay
     /// recorded as applied, so a restart does not bring back a user that the primary has removed.
     ///
-    /// There are two exceptions, so that a primary without passwords neither opens a protected
-    /// standby nor locks its operators out:
+    /// There is one exception, so that a primary that admits anonymous clients does not open a
+    /// standby that declares a protected default user. The standby then keeps that user. It also
+    /// keeps its declared administrators, unless the primary has others.
     ///
-    /// - If the primary gives anonymous clients access, and the standby declares a default user that
-    ///   does not, the standby's applies. Its password grants only what the primary grants to anyone,
-    ///   so it is harmless even if the primary once shared it and has revoked it.
-    /// - The standby's declared administrators then apply too, unless the primary has others.
+    /// The exception never brings a password back. Once the primary's users have replaced a
+    /// declaration, they may have shared its password and revoked it. The default user is then
+    /// disabled instead.
     ///
-    /// `configured` has the users in this node's files. The present users may be earlier copies from
-    /// the primary, whose passwords it has since revoked.
+    /// `configured` has the users in this node's files.
     pub(super) fn follow(&mut self, primary: &Users, configured: &UserMap) {
-        let declaration = |name: &[u8]| self.declared.get(&LATEST)?.get(name).copied();
-        let declared = self.by_name.iter().chain(configured);
-        let mut own: UserMap = declared
-            .filter(|(name, user)| declaration(name) == Some(fingerprint(&user.rules())))
+        let declarations = self.declared.get(&LATEST).cloned().unwrap_or_default();
+        self.superseded.retain(|name, print| declarations.get(name) == Some(print));
+        let in_force = self.by_name.iter().filter(|(name, _)| !self.superseded.contains_key(*name));
+        let defaults = [&self.by_name, configured].map(|users| users.get_key_value(DEFAULT));
+        let anonymous = defaults.into_iter().flatten().filter(|(_, user)| user.accepts(None));
+        let mut own: UserMap = in_force
+            .chain(anonymous)
+            .filter(|(name, user)| declarations.get(*name) == Some(&fingerprint(&user.rules())))
             .map(|(name, user)| (name.clone(), user.clone()))
             .collect();
-        // This node's files may be older than the declaration. An unknown user counts as disabled.
-        if declaration(DEFAULT).is_some() && !own.contains_key(DEFAULT) {
-            own.extend(User::new(DEFAULT).map(|user| (DEFAULT.into(), Arc::new(user))));
-        }
         let is_open = |user: &Arc<User>| user.accepts(None) && user.rights().allow_access();
-        let mut keeps_default = false;
-        if let Some(open) = primary.get(DEFAULT).filter(|user| is_open(user))
-            && let Some(protected) = own.get_mut(DEFAULT).filter(|user| !is_open(user))
-        {
-            keeps_default = true;
-            if !protected.passwords().is_empty() {
-                *protected = Arc::new(protected.with_rights_of(open));
-            }
-        }
+        let keeps_default = primary.get(DEFAULT).is_some_and(is_open)
+            && declarations.contains_key(DEFAULT)
+            && !own.get(DEFAULT).is_some_and(is_open);
         let is_administrator = |name: &[u8], user: &User| {
             name != DEFAULT && user.is_on() && user.rights().allow_changing_users()
         };
@@ -360,6 +363,11 @@ impl Users {
         own.retain(|name, user| {
             keeps_default && (**name == *DEFAULT || !has_others && is_administrator(name, user))
         });
+        self.superseded
+            .extend(declarations.into_iter().filter(|(name, _)| !own.contains_key(name)));
+        if keeps_default && !own.contains_key(DEFAULT) {
+            own.extend(User::new(DEFAULT).map(|disabled| (DEFAULT.into(), Arc::new(disabled))));
+        }
         let is_own = |name: &[u8]| own.contains_key(name);
         self.by_name = own.clone();
         for (name, user) in primary.by_name.iter().filter(|(name, _)| !is_own(name)) {
