@@ -159,7 +159,7 @@ impl Archive {
     /// Returns the newest manifest, which names the cluster that may write. If the newest segments
     /// are damaged, returns the manifest that stands in for them.
     pub async fn head(&self) -> Result<Option<Manifest>> {
-        // An old stray could name an earlier writer, and so fence the present one.
+        // These checks miss a mount that returns at once: see `confirm_writer`.
         self.check_location().await?;
         let head = self.unchecked_head().await?;
         self.check_location().await.map(|()| head)

@@ -143,7 +143,7 @@ pub struct Replacement {
     /// The segment and the time of the replaced cluster's final cut, if the other one has begun
     /// with it. Otherwise the replaced cluster must keep its data.
     pub final_cut: Option<(u64, Millis)>,
-    /// The epoch of the demotion that has stored that cut.
+    /// The epoch of its demotion, if its last segment was a final cut.
     pub final_epoch: Option<u32>,
 }
 

@@ -272,7 +272,8 @@ pub fn inherited_cut(
     own: Identity,
     writer: &ArchiveWriter,
 ) -> Option<(u64, Millis)> {
-    writer.former.get(&own.id).filter(|one| one.final_epoch == Some(state.epoch))?.final_cut
+    let replacement = writer.former.get(&own.id).filter(|_| state.role == Demoting)?;
+    replacement.final_cut.filter(|_| replacement.final_epoch == Some(state.epoch))
 }
 
 /// Returns whether a former primary may replace its own data with that of the archive's writer.

@@ -162,7 +162,8 @@ impl Performer<'_> {
         let (archive, head) = self.open().await?;
         let Some(head) = head else { return self.begin_archive(&archive).await };
         if head.writer.id != self.own.id {
-            // A needless takeover would count as forced, and fence the other site.
+            // After a stray that names an earlier writer, this cluster would take over from itself.
+            // That would count as forced, and fence the other site.
             archive.confirm_writer(head.writer.id).await?;
             return match role::inherited_cut(self.state, self.own, &head.writer) {
                 Some(cut) => Ok(Outcome::Demoted(Some(cut))),

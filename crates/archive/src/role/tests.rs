@@ -104,6 +104,18 @@ fn demoted_cluster_discards_its_data_only_after_a_lossless_promotion_from_its_fi
 }
 
 #[test]
+fn only_the_demotion_that_stored_a_final_cut_ends_with_it() {
+    let final_cut = Some((9, Millis(50)));
+    let inherited = |role, final_epoch| {
+        let former = [(OWN.id, Replacement { sequence: 10, final_cut, final_epoch })].into();
+        inherited_cut(state(role, Some(7)), OWN, &ArchiveWriter { former, ..Default::default() })
+    };
+    assert_eq!(inherited(Demoting, Some(3)), final_cut);
+    assert_eq!(inherited(Demoting, Some(1)), None);
+    assert_eq!(inherited(Primary, Some(3)), None, "it may have started from copied disks");
+}
+
+#[test]
 fn cluster_with_an_archive_accepts_no_other_location() {
     let others = [
         Found::default(),
