@@ -52,10 +52,8 @@ pub struct UserStore {
     disk: Thread,
     /// The latest revision known to this node.
     known: Arc<Users>,
-    /// The users declared in this node's configuration at startup.
-    configured: UserMap,
-    /// The same users, for as long as they are pending. `None` once a revision in the catalog
-    /// includes them.
+    /// The users declared in this node's configuration, for as long as they are pending. `None` once
+    /// a revision in the catalog includes them.
     declared: Option<Arc<Declarations>>,
     /// The users in force: `known` with `declared` applied.
     effective: Arc<Users>,
@@ -98,7 +96,6 @@ impl UserStore {
         let mut store = UserStore {
             lease: UsersLease::new(others, known.revision()),
             is_exposed: config.node(node).is_some_and(|own| config.is_exposed(own)),
-            configured: declared.clone(),
             declared: Some(Arc::new(Declarations { users: declared, is_joining })),
             is_joining,
             node,

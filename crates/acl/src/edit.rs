@@ -17,12 +17,7 @@ pub enum UsersEdit {
     /// `ACL LOAD`: replace all users with these, and record them as the node's declarations.
     Load(UserMap),
     /// A standby adopts its primary's users.
-    Follow {
-        /// The primary's users.
-        primary: Box<Users>,
-        /// The users that the standby's node declared at startup.
-        configured: UserMap,
-    },
+    Follow(Box<Users>),
     /// `ACL SAVE`: record that the node's ACL file now contains these users.
     Saved(UserMap),
     /// Apply only the users that the node's configuration declared at startup.
@@ -81,7 +76,7 @@ impl UsersEdit {
                 users.record_declared(node, all);
             }
             UsersEdit::Saved(all) => users.record_saved(node, all),
-            UsersEdit::Follow { primary, configured } => users.follow(primary, configured),
+            UsersEdit::Follow(primary) => users.follow(primary),
             UsersEdit::Declare => {}
             UsersEdit::RecordBackup(second) => users.set_last_backup(*second),
             UsersEdit::Configure(SettingsChange { overrides, password }) => {

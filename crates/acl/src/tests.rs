@@ -41,12 +41,8 @@ fn after_edit(before: &Users, edit: UsersEdit) -> Users {
 }
 
 fn after_copy(standby: &Users, primary: &Users) -> Users {
-    after_copy_with_file(standby, primary, &[])
-}
-
-fn after_copy_with_file(standby: &Users, primary: &Users, file: &[(&str, &str)]) -> Users {
-    let (primary, configured) = (primary.clone().into(), users_with(file));
-    after_edit(standby, UsersEdit::Follow { primary, configured })
+    let standby = Users::parse(&standby.text().0).unwrap();
+    after_edit(&standby, UsersEdit::Follow(primary.clone().into()))
 }
 
 #[test]
@@ -137,7 +133,7 @@ fn standby_keeps_its_protection_unchanged_while_its_primary_is_open() {
         for rights in ["+@all", "+@all -@admin", "+get|secret"] {
             let rules = format!("on nopass ~* {rights}");
             let primary = after_start(&Users::default(), &[("default", &rules)]);
-            standby = after_copy_with_file(&standby, &primary, &file);
+            standby = after_copy(&standby, &primary);
             assert_eq!(standby.all(), first.all(), "{own}, {rights}");
         }
     }
@@ -148,17 +144,16 @@ fn standby_returns_to_its_anonymous_user_when_the_primary_drops_a_password() {
     let secured = after_start(&Users::default(), &[("default", "on >old ~* +@all")]);
     let file = [("default", "on nopass +ping")];
     let first = after_start(&Users::default(), &file);
-    let standby = after_copy_with_file(&first, &secured, &file);
+    let standby = after_copy(&first, &secured);
     assert_eq!(standby.all(), secured.all());
-    assert_eq!(after_copy_with_file(&standby, &Users::default(), &file).all(), first.all());
-    let unknown = after_copy(&standby, &Users::default());
-    assert!(!unknown.get(DEFAULT).unwrap().is_on(), "a node with older files opens nothing");
+    assert_eq!(after_copy(&standby, &Users::default()).all(), first.all());
 }
 
 #[test]
-fn open_standby_stays_open_on_a_node_without_its_declarations() {
-    let open = after_start(&Users::default(), &[("default", "on nopass ~* &* +@all")]);
-    assert!(after_copy(&after_copy(&open, &open), &open).are_open());
+fn site_that_has_saved_an_open_default_user_follows_an_open_primary() {
+    let saved = users_with(&[("default", "on nopass ~* &* +@all -flushall")]);
+    let standby = after_edit(&Users::default(), UsersEdit::Saved(saved));
+    assert!(after_copy(&after_copy(&standby, &Users::default()), &Users::default()).are_open());
 }
 
 #[test]
@@ -169,17 +164,17 @@ fn revoked_passwords_stay_revoked_when_the_primary_admits_anonymous_clients() {
     let edited = after_edit(&first, UsersEdit::Set(ArgvBuf::from_iter(open)));
     let edited = after_edit(&edited, UsersEdit::Delete(ArgvBuf::from_iter(["ops"])));
     let declared = after_start(&first, &[("default", &open[2..].join(" "))]);
-    let restarted = Users::parse(&after_copy_with_file(&first, &first, &file).text().0).unwrap();
+    let copied = after_copy(&first, &first);
     let demoted = edited.clone();
     for primary in [&edited, &declared] {
-        for standby in [&restarted, &demoted] {
-            let standby = after_copy_with_file(standby, primary, &file);
+        for standby in [&copied, &demoted] {
+            let standby = after_copy(standby, primary);
             assert!(standby.all().values().all(|user| !user.is_on()));
-            assert_eq!(after_copy_with_file(&standby, primary, &file), standby);
+            assert_eq!(after_copy(&standby, primary), standby);
 
             // A changed declaration applies again, and so does none.
             for file in [&[("default", "on >new +@all")][..], &[]] {
-                let standby = after_copy_with_file(&after_start(&standby, file), primary, file);
+                let standby = after_copy(&after_start(&standby, file), primary);
                 let expected = users_with(file).into_values().next();
                 assert_eq!(standby.get(DEFAULT), expected.as_ref().or(primary.get(DEFAULT)));
             }

@@ -16,6 +16,7 @@
 //! revision 7
 //! user app on #9f86… ~app:* resetchannels -@all +@read
 //! declared 2 app 5c1f…   hash of node 2's declaration of app; node 0 means the latest applied
+//! anonymous on nopass …  the latest declaration of default, if it needs no password
 //! overtaken 2 77b0…      hash of declarations applied elsewhere, which node 2 must not reapply
 //! superseded app 5c1f…   hash of a standby's declaration, which its primary's users have replaced
 //! created app 3          the revision that created this user
@@ -81,6 +82,8 @@ pub struct Users {
     revision: Revision,
     by_name: UserMap,
     declared: BTreeMap<NodeId, Fingerprints>,
+    /// The latest declaration of the default user, if it admits anonymous clients.
+    anonymous: Option<Arc<User>>,
     /// For each node, the fingerprints of declarations that were already applied through another
     /// node, oldest first. Loading one of them later changes no user.
     already_applied: BTreeMap<NodeId, Vec<u64>>,
@@ -101,6 +104,7 @@ impl Default for Users {
             declared: BTreeMap::new(),
             already_applied: BTreeMap::new(),
             superseded: BTreeMap::new(),
+            anonymous: None,
             created: BTreeMap::new(),
             overrides: BTreeMap::new(),
             last_backup: 0,
@@ -136,6 +140,10 @@ impl Users {
                     let node = NodeId(number(node, 10)?.try_into().ok()?);
                     users.declared.entry(node).or_default().insert(name.into(), number(print, 16)?);
                 }
+                [b"anonymous", ref rules @ ..] => {
+                    users.anonymous =
+                        Some(User::new(DEFAULT).ok()?.with(rules.to_vec()).ok()?.into())
+                }
                 [b"overtaken", node, print] => {
                     let node = NodeId(number(node, 10)?.try_into().ok()?);
                     users.already_applied.entry(node).or_default().push(number(print, 16)?);
@@ -165,6 +173,9 @@ impl Users {
                     .concat(),
                 );
             }
+        }
+        if let Some(user) = &self.anonymous {
+            text.extend([&b"anonymous "[..], &user.rules(), b"\n"].concat());
         }
         for (node, prints) in &self.already_applied {
             text.extend(
@@ -275,7 +286,7 @@ impl Users {
         if let Some(at) = overtaken.iter().rposition(|known| *known == print) {
             let later = overtaken.split_off(at + 1);
             self.already_applied.extend((!later.is_empty()).then_some((node, later)));
-            return self.remember(node, now, latest);
+            return self.remember(node, declared, latest);
         }
         for name in before.keys().chain(now.keys()).collect::<BTreeSet<_>>() {
             if now.get(name) == before.get(name) || now.get(name) == latest.get(name) {
@@ -286,7 +297,7 @@ impl Users {
             self.by_name.extend(declared.get(name).map(|user| (name.clone(), user.clone())));
             latest.extend(now.get(name).map(|print| (name.clone(), *print)));
         }
-        self.remember(node, now, latest);
+        self.remember(node, declared, latest);
         self.ensure_default();
     }
 
@@ -296,15 +307,14 @@ impl Users {
     pub(super) fn admit(&mut self, node: NodeId, declared: &UserMap) {
         if let Some(latest) = self.declared.get(&LATEST).cloned() {
             self.already_applied.remove(&node);
-            self.remember(node, fingerprints(declared), latest);
+            self.remember(node, declared, latest);
         }
     }
 
     /// Records a node's new declarations without changing any user.
     pub(super) fn record_declared(&mut self, node: NodeId, declared: &UserMap) {
-        let now = fingerprints(declared);
         self.already_applied.remove(&node);
-        self.remember(node, now.clone(), now);
+        self.remember(node, declared, fingerprints(declared));
     }
 
     /// Records a file that the node wrote itself with `ACL SAVE` as its declarations. Saves may be
@@ -317,7 +327,11 @@ impl Users {
         self.already_applied.append(&mut long);
     }
 
-    fn remember(&mut self, node: NodeId, own: Fingerprints, latest: Fingerprints) {
+    fn remember(&mut self, node: NodeId, declared: &UserMap, latest: Fingerprints) {
+        let own = fingerprints(declared);
+        if own.get(DEFAULT) == latest.get(DEFAULT) {
+            self.anonymous = declared.get(DEFAULT).filter(|user| user.accepts(None)).cloned();
+        }
         if !self.declared.get(&LATEST).into_iter().flatten().eq(&latest) {
             for other in self.declared.keys().filter(|other| ![node, LATEST].contains(other)) {
                 let overtaken = self.already_applied.entry(*other).or_default();
@@ -336,22 +350,18 @@ impl Users {
     /// standby that declares a protected default user. The standby then keeps that user. It also
     /// keeps its declared administrators, unless the primary has others.
     ///
-    /// The exception never brings a password back. Once the primary's users have replaced a
-    /// declaration, they may have shared its password and revoked it. The default user is then
-    /// disabled instead.
-    ///
-    /// `configured` has the users in this node's files.
-    pub(super) fn follow(&mut self, primary: &Users, configured: &UserMap) {
+    /// The exception does not bring back a declaration that a copy has replaced, even with an equal
+    /// user. The primary may have shared its password, and revoked it since. The default user is
+    /// then disabled, unless it was declared without a password.
+    pub(super) fn follow(&mut self, primary: &Users) {
         let declarations = self.declared.get(&LATEST).cloned().unwrap_or_default();
         self.superseded.retain(|name, print| declarations.get(name) == Some(print));
-        let in_force = self.by_name.iter().filter(|(name, _)| !self.superseded.contains_key(*name));
-        let defaults = [&self.by_name, configured].map(|users| users.get_key_value(DEFAULT));
-        let anonymous = defaults.into_iter().flatten().filter(|(_, user)| user.accepts(None));
-        let mut own: UserMap = in_force
-            .chain(anonymous)
-            .filter(|(name, user)| declarations.get(*name) == Some(&fingerprint(&user.rules())))
-            .map(|(name, user)| (name.clone(), user.clone()))
-            .collect();
+        let mut own = self.by_name.clone();
+        own.retain(|name, user| {
+            declarations.get(name) == Some(&fingerprint(&user.rules()))
+                && !self.superseded.contains_key(name)
+        });
+        own.extend(self.anonymous.clone().map(|user| (DEFAULT.into(), user)));
         let is_open = |user: &Arc<User>| user.accepts(None) && user.rights().allow_access();
         let keeps_default = primary.get(DEFAULT).is_some_and(is_open)
             && declarations.contains_key(DEFAULT)

@@ -106,7 +106,9 @@ pub fn check_role(
         | ClusterRole::Fenced => Ok(()),
         _ if matches!(
             spec.run,
-            Run::Acl(AclCommand::SetUser | AclCommand::DeleteUsers | AclCommand::Load)
+            Run::Acl(
+                AclCommand::SetUser | AclCommand::DeleteUsers | AclCommand::Load | AclCommand::Save
+            )
         ) =>
         {
             Err(Rejection::Standby)

@@ -176,9 +176,7 @@ impl Handler<FollowPrimary> for UserStore {
     type Result = ();
 
     fn handle(&mut self, FollowPrimary(primary, client): FollowPrimary, ctx: &mut Context<Self>) {
-        let edit =
-            UsersEdit::Follow { primary: primary.into(), configured: self.configured.clone() };
-        self.handle(Change(edit, client), ctx);
+        self.handle(Change(UsersEdit::Follow(primary.into()), client), ctx);
     }
 }
 
