@@ -159,7 +159,8 @@ impl Archive {
     /// Returns the newest manifest, which names the cluster that may write. If the newest segments
     /// are damaged, returns the manifest that stands in for them.
     pub async fn head(&self) -> Result<Option<Manifest>> {
-        // These checks miss a mount that returns at once: see `confirm_writer`.
+        // An empty mount point could show an old stray. These checks detect that, unless the mount
+        // returns between them: see `confirm_writer`.
         self.check_location().await?;
         let head = self.unchecked_head().await?;
         self.check_location().await.map(|()| head)
@@ -183,6 +184,11 @@ impl Archive {
     async fn unchecked_head(&self) -> Result<Option<Manifest>> {
         let Some(last) = self.last_sequence().await? else { return Ok(None) };
         let (head, loss) = self.first_readable((0..=last).rev()).await?;
+        // The segment was just listed, so the mount has gone. To count it as lost would revoke a
+        // final cut.
+        if let Some(ArchiveError::Missing(name)) = &loss {
+            return Err(ArchiveError::Unavailable(format!("{name} has vanished")));
+        }
         // An intact segment that this node may not read could name another writer.
         let head = head.filter(|_| !matches!(loss, Some(ArchiveError::Unreadable(..))));
         let mut head = head.ok_or_else(|| loss.unwrap_or_else(no_backup))?;

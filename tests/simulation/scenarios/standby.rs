@@ -878,7 +878,9 @@ fn standby_follows_a_new_password() {
         let (primary, standby) =
             (Site::first(cluster), Site::start(cluster, &[4], &[STANDBY, "partitions: 1"]));
         standby.catch_up(&primary);
-        assert!(standby.call("ACL SETUSER intruder on nopass +@all").contains("READONLY"));
+        for edit in ["ACL SETUSER intruder on nopass +@all", "ACL LOAD", "ACL SAVE"] {
+            assert!(standby.call(edit).contains("READONLY"), "{edit}");
+        }
         primary.call("CONFIG SET requirepass secret");
         cluster.advance(seconds(4));
         let replies = standby.connect().pipeline(&["EXISTS mark", "AUTH secret", "EXISTS mark"]);
@@ -1030,7 +1032,7 @@ fn writer() -> ArchiveWriter {
 }
 
 /// Runs a story on a primary and a standby with one node each.
-fn on_two_nodes(story: impl Fn(&Cluster, &Site<'_>, &Site<'_>) + Send + Sync) {
+fn on_two_nodes(story: impl for<'a> Fn(&Cluster, &'a Site<'a>, &'a Site<'a>) + Send + Sync) {
     Setup::new().nodes(1).with(ARCHIVE).with("partitions: 1").run(|cluster| {
         let (primary, standby) =
             (Site::first(cluster), Site::start(cluster, &[4], &[STANDBY, "partitions: 1"]));
@@ -1169,6 +1171,32 @@ fn mount_that_is_missing_for_a_moment_fences_no_site() {
             change_role(&[Command::Promote], ClusterRole::Primary, 0..0);
         }
         assert_eq!(writer().timeline, timeline, "a needless takeover begins a new timeline");
+    });
+}
+
+#[test]
+fn mount_that_is_missing_for_one_request_revokes_no_final_cut() {
+    on_two_nodes(|cluster, mut from, mut to| {
+        for request in 1..40 {
+            from.tool().admin("demote");
+            cluster.kill(from.nodes[0]);
+            cluster.request_role(&to.nodes, Command::Promote);
+            with_store(|store| {
+                (store.requests, store.unmounted_requests) = (0, request..request + 1)
+            });
+            let role = || cluster.map(to.nodes[0]).role.role;
+            cluster.wait_for("the promotion ends", TIMEOUT, || {
+                (role() != ClusterRole::Promoting).then_some(())
+            });
+            // A promotion gives up if it begins without the archive.
+            if role() == ClusterRole::Standby {
+                to.tool().admin("promote");
+            }
+            assert!(writer().is_lossless, "request {request}");
+            from.restart();
+            from.catch_up(to);
+            (from, to) = (to, from);
+        }
     });
 }
 
