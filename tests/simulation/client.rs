@@ -8,7 +8,7 @@
 
 use crate::connection::Connection;
 use crate::faults::FaultKind;
-use crate::plan::{CLIENT_PORT, HTTP_PORT, host};
+use crate::plan::{CLIENT_PORT, HTTP_PORT, SENTINEL_PORT, host};
 use crate::run::{Context, Violation};
 use crate::trace;
 use crate::workloads::Workload;
@@ -380,7 +380,10 @@ impl Client {
                 }
                 _ => {
                     trace!(&self.name, "no reply from node {}", self.node);
-                    let is_explained = self.context.may_fail(self.node);
+                    // A Sentinel closes its connections until it has read the archive once.
+                    let may_await_archive = self.port == SENTINEL_PORT
+                        && self.context.plan.workloads.contains(&Workload::Backup);
+                    let is_explained = may_await_archive || self.context.may_fail(self.node);
                     ensure!(is_explained, "reply in time", "{}: disconnected", self.name);
                     self.connection = None;
                     Outcome::Lost
