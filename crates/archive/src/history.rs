@@ -144,24 +144,25 @@ impl<'a> History<'a> {
         }
         let (oldest, mut next, mut best) =
             (self.oldest().await?, Some(self.head.clone()), None::<Manifest>);
+        // A lost segment might be the closest cut, unless an earlier era has one at exactly that time.
+        let mut loss = None;
         while let Some(last) = next {
             let era = last.era.max(oldest.mark.sequence);
-            let first = self.archive.oldest_manifest(era, last.mark.sequence).await?;
-            if time_of(&first) <= time {
-                let found = self.search_era(first, last, time).await?;
-                let cut = time_of(&found);
-                if cut == time {
-                    return self.cut_of(&found).await;
+            match self.search_era(era, last, time).await {
+                Ok(Some(found)) if time_of(&found) == time => return self.cut_of(&found).await,
+                Ok(Some(found)) => {
+                    let gain = |best| time_of(&found).0.saturating_sub(time_of(best).0);
+                    if best.as_ref().is_none_or(|best| gain(best) > ERA_MARGIN_MS) {
+                        best = Some(found);
+                    }
                 }
-                if best
-                    .as_ref()
-                    .is_none_or(|best| cut.0.saturating_sub(time_of(best).0) > ERA_MARGIN_MS)
-                {
-                    best = Some(found);
-                }
+                Ok(None) => {}
+                Err(error) if error.is_loss() => loss = loss.or(Some(error)),
+                Err(error) => return Err(error),
             }
             (next, _) = self.archive.first_readable((oldest.mark.sequence..era).rev()).await?;
         }
+        loss.map_or(Ok(()), Err)?;
         let too_early = || {
             ArchiveError::Usage(format!(
                 "the oldest restorable time is {}",
@@ -171,9 +172,14 @@ impl<'a> History<'a> {
         self.cut_of(&best.ok_or_else(too_early)?).await
     }
 
-    async fn search_era(&self, first: Manifest, last: Manifest, time: Millis) -> Result<Manifest> {
+    /// Returns the last manifest of an era whose cut is not later than `time`, if there is one.
+    async fn search_era(&self, era: u64, last: Manifest, time: Millis) -> Result<Option<Manifest>> {
+        let first = self.archive.oldest_manifest(era, last.mark.sequence).await?;
+        if time_of(&first) > time {
+            return Ok(None);
+        }
         if time_of(&last) <= time {
-            return Ok(last);
+            return Ok(Some(last));
         }
         // A cut at exactly that time is the result even if the next segment is lost.
         let exact =
@@ -188,6 +194,7 @@ impl<'a> History<'a> {
             .search(first, last.mark.sequence, is_early)
             .await
             .or_else(|error| exact.take().ok_or(error))
+            .map(Some)
     }
 
     /// Returns the state just before a landmark, given its number or the name of its command.

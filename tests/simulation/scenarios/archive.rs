@@ -10,6 +10,7 @@ use quorate_archive::error::ArchiveError;
 use quorate_archive::history::History;
 use quorate_archive::replay::Contents;
 use quorate_base::archive::ArchiveStatus;
+use quorate_base::ids::Millis;
 use quorate_base::rules::{Rule, broken};
 use std::fs;
 
@@ -366,6 +367,31 @@ fn idle_cluster_sends_few_requests_and_a_wrong_date_deletes_nothing() {
         cluster.advance(seconds(3));
         assert_eq!(query_at(cluster, &archived(cluster), "GET a"), "\"4\"");
         assert_eq!(query_at(cluster, &moments[0], "GET a"), "\"1\"");
+    });
+}
+
+#[test]
+fn lost_segment_hides_no_cut_from_before_the_clock_went_back() {
+    Setup::new().nodes(1).with(ARCHIVE).with("partitions: 1").run(|cluster| {
+        let write = || {
+            cluster.call(1, "INCR n");
+            cluster.advance(seconds(3));
+            let archive = Archive::open(inspect("a"), None).now_or_never().unwrap().unwrap();
+            archive.head().now_or_never().unwrap().unwrap().unwrap().newest.unwrap()
+        };
+        let (wanted, time) = [write(), write(), write()][1];
+        cluster.shift_clock(1, -20_000);
+        let later: Vec<_> = (0..8).map(|_| write()).collect();
+        let (lost, _) = *later.iter().rfind(|(_, at)| *at < time).unwrap();
+        assert!(lost > later[0].0 && later[7].1 > time, "{time:?} is not among {later:?}");
+        fs::write(directory("a").join(segment_name(lost)), "QRAR").unwrap();
+        let cut_at = |time| {
+            let archive = Archive::open(inspect("a"), None).now_or_never().unwrap().unwrap();
+            let history = History::read(&archive).now_or_never().unwrap().unwrap();
+            history.at(time).now_or_never().unwrap().map(|cut| cut.manifest.mark.sequence)
+        };
+        assert_eq!(cut_at(time).unwrap(), wanted);
+        assert!(cut_at(Millis(time.0 + 1)).is_err(), "the lost cut might be closer");
     });
 }
 
