@@ -113,7 +113,7 @@ pub async fn run(context: &Context) -> Checked {
     let mut generator = ProgramGenerator::new(context.rng().u64(..));
     let mut clients: Vec<Client> = Client::several(context, "commands", CLIENTS).collect();
     let mut reader = Client::new(context, "read back");
-    let mut before = read_back(context, &mut reader).await?;
+    let mut before = read_back(context, &mut reader).await?.expect("the tables begin empty");
     let mut lost: Vec<LostWrite> = Vec::new();
     let mut is_last = false;
     while !is_last {
@@ -144,7 +144,7 @@ pub async fn run(context: &Context) -> Checked {
             write.lost_at.elapsed() < limit
                 || context.is_disturbed(write.node, Instant::now() - limit)
         });
-        let mut after = read_back(context, &mut reader).await?;
+        let Some(mut after) = read_back(context, &mut reader).await? else { break };
         check(context, &before, events, &mut after)?;
         before = after;
         request_comparisons(context).await;
@@ -206,14 +206,17 @@ fn clock_range(context: &Context) -> (Millis, Millis) {
 }
 
 /// Reads all keys of the predictable tables at one instant. Repeats the read until it succeeds.
-async fn read_back(context: &Context, client: &mut Client) -> Checked<Snapshot> {
+/// Returns `None` if a partition has outgrown the simulator's small limit on gathered elements.
+async fn read_back(context: &Context, client: &mut Client) -> Checked<Option<Snapshot>> {
     let mut attempt = async || {
         let (tables, (earliest, _)) = (predictable_tables(context), clock_range(context));
         let head = ["EVAL", READ_BACK, "0"].map(str::to_owned);
         let request = Request::of(head.into_iter().chain(tables.iter().map(u8::to_string)));
-        let call = client.call(request).await?;
-        let Some(reply) = call.reply() else { return Ok(Err("the read-back fails".to_owned())) };
-        Snapshot::parse(reply, tables, earliest).map(Ok)
+        match client.call(request.allowing(super::large::TOO_LARGE)).await?.reply() {
+            None => Ok(Err("the read-back fails".to_owned())),
+            Some(Value::Error(_)) => Ok(Ok(None)),
+            Some(reply) => Snapshot::parse(reply, tables, earliest).map(|found| Ok(Some(found))),
+        }
     };
     while context.is_running() {
         match attempt().await? {

@@ -19,7 +19,7 @@ const UNIT: usize = 16;
 const FIELDS: usize = 600;
 
 /// The error for two hashes of one partition. Test builds transfer at most 1,024 elements at once.
-const TOO_LARGE: &[&str] = &["ERR the transaction is too large"];
+pub const TOO_LARGE: &[&str] = &["ERR the transaction is too large"];
 
 /// The acknowledged writes to each pair of strings: the times of their calls and replies, by
 /// number.
