@@ -62,9 +62,10 @@ pub fn with_store<T>(access: impl FnOnce(&mut StoreState) -> T) -> T {
 
 /// Returns the directory that stands for a URL.
 pub fn directory(url: &str) -> PathBuf {
-    with_store(|state| {
-        state.directory.get_or_insert_with(|| TempDir::new().unwrap()).path().join(url)
-    })
+    // Every process draws the same random names. After a few collisions, `tempfile` would take
+    // bytes from the simulated entropy, and the seed would lead to another run.
+    let create = || TempDir::with_prefix(format!("quorate-{:010}-", std::process::id())).unwrap();
+    with_store(|state| state.directory.get_or_insert_with(create).path().join(url))
 }
 
 /// Opens the store for a node.
