@@ -333,6 +333,15 @@ impl Client {
         }
     }
 
+    /// Returns whether the client's Sentinel may be new. Such a Sentinel closes its connections
+    /// until it has read the archive once, or has tried for 3 s.
+    fn may_await_archive(&self) -> bool {
+        let plan = &self.context.plan;
+        self.port == SENTINEL_PORT
+            && plan.workloads.contains(&Workload::Backup)
+            && (plan.membership.is_resized || self.created.elapsed() < Duration::from_secs(5))
+    }
+
     async fn connect(&mut self) -> Checked<bool> {
         if let Ok(connection) = Connection::open(self.node, self.port).await {
             self.connection = Some(connection);
@@ -380,10 +389,7 @@ impl Client {
                 }
                 _ => {
                     trace!(&self.name, "no reply from node {}", self.node);
-                    // A Sentinel closes its connections until it has read the archive once.
-                    let may_await_archive = self.port == SENTINEL_PORT
-                        && self.context.plan.workloads.contains(&Workload::Backup);
-                    let is_explained = may_await_archive || self.context.may_fail(self.node);
+                    let is_explained = self.may_await_archive() || self.context.may_fail(self.node);
                     ensure!(is_explained, "reply in time", "{}: disconnected", self.name);
                     self.connection = None;
                     Outcome::Lost

@@ -2,7 +2,7 @@
 
 use crate::codec::{ArchiveKey, Blocks, Codec};
 use crate::error::{ArchiveError, Result};
-use crate::manifest::{Blob, Manifest, Segment};
+use crate::manifest::{ArchiveWriter, Blob, Manifest, Segment};
 use crate::source::encode;
 use crate::store::{LOG, OWNER, SNAPSHOTS, Store};
 use bytes::Bytes;
@@ -166,11 +166,13 @@ impl Archive {
         self.check_location().await.map(|()| head)
     }
 
-    /// Fails unless another read names the same writer. Call this before concluding that another
-    /// cluster has taken over. A mount can vanish and return between two checks of the location,
-    /// and the mount point may have an old stray from an earlier writer.
-    pub async fn confirm_writer(&self, id: u64) -> Result<()> {
-        match self.head().await?.is_some_and(|head| head.writer.id == id) {
+    /// Fails unless another read names the same writer, in the same timeline. Call this before
+    /// concluding that another cluster has taken over. A mount can vanish and return between two
+    /// checks of the location, and the mount point may have an old stray. After two switchovers,
+    /// that stray can even name the present writer, with outdated facts about the former ones.
+    pub async fn confirm_writer(&self, seen: &ArchiveWriter) -> Result<()> {
+        let writer = self.head().await?.map(|head| (head.writer.id, head.writer.timeline));
+        match writer == Some((seen.id, seen.timeline)) {
             true => Ok(()),
             false => Err(ArchiveError::Unavailable("the archive's writer has changed".into())),
         }

@@ -164,7 +164,7 @@ impl Performer<'_> {
         if head.writer.id != self.own.id {
             // After a stray that names an earlier writer, this cluster would take over from itself.
             // That would count as forced, and fence the other site.
-            archive.confirm_writer(head.writer.id).await?;
+            archive.confirm_writer(&head.writer).await?;
             return match role::inherited_cut(self.state, self.own, &head.writer) {
                 Some(cut) => Ok(Outcome::Demoted(Some(cut))),
                 None => self.take_over_again(&archive).await,

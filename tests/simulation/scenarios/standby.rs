@@ -1138,25 +1138,57 @@ fn repeated_demotion_keeps_its_final_cut() {
     }
 }
 
+fn switch_over(from: &Site<'_>, to: &Site<'_>) {
+    from.tool().admin("demote");
+    to.tool().admin("promote");
+    from.catch_up(to);
+}
+
+/// Switches over to `standby` and back. Returns a function that leaves only one of the standby's
+/// segments on the mount point.
+fn stray_of(standby: &Site<'_>, primary: &Site<'_>) -> impl Fn() + use<> {
+    switch_over(primary, standby);
+    let stray = segment_name(segments() - 1);
+    let bytes = fs::read(directory("a").join(&stray)).unwrap();
+    switch_over(standby, primary);
+    move || {
+        let _ = fs::remove_dir_all(directory("mount point"));
+        let path = directory("mount point").join(&stray);
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
+        fs::write(path, &bytes).unwrap();
+    }
+}
+
+#[test]
+fn stray_from_an_earlier_timeline_of_the_new_primary_fences_no_site() {
+    on_two_nodes(|cluster, east, west| {
+        let show_stray = stray_of(west, east);
+        // Finding the newest segment takes three requests.
+        for outage in (1..12).map(|first| first..first + 3) {
+            east.tool().admin("demote");
+            cluster.kill(east.nodes[0]);
+            west.tool().admin("promote");
+            cluster.kill(west.nodes[0]);
+            show_stray();
+            with_store(|store| (store.requests, store.unmounted_requests) = (0, outage.clone()));
+            east.restart();
+            cluster.advance(seconds(5));
+            assert_eq!(cluster.map(east.nodes[0]).role.role, ClusterRole::Standby, "{outage:?}");
+            west.restart();
+            east.catch_up(west);
+            switch_over(west, east);
+        }
+    });
+}
+
 #[test]
 fn mount_that_is_missing_for_a_moment_fences_no_site() {
     on_two_nodes(|cluster, east, west| {
-        let switch = |from: &Site<'_>, to: &Site<'_>| {
-            from.tool().admin("demote");
-            to.tool().admin("promote");
-            from.catch_up(to);
-        };
-        switch(east, west);
-        let stray = segment_name(segments() - 1);
-        let bytes = fs::read(directory("a").join(&stray)).unwrap();
-        switch(west, east);
+        let show_stray = stray_of(west, east);
         cluster.kill(4);
         let timeline = writer().timeline;
         let change_role = |commands: &[Command], role, outage: Range<u64>| {
-            let _ = fs::remove_dir_all(directory("mount point"));
-            let path = directory("mount point").join(&stray);
-            fs::create_dir_all(path.parent().unwrap()).unwrap();
-            fs::write(path, &bytes).unwrap();
+            show_stray();
             commands.iter().for_each(|command| cluster.request_role(&east.nodes, *command));
             with_store(|store| (store.requests, store.unmounted_requests) = (0, outage));
             cluster.advance(seconds(5));

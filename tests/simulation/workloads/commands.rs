@@ -144,7 +144,10 @@ pub async fn run(context: &Context) -> Checked {
             write.lost_at.elapsed() < limit
                 || context.is_disturbed(write.node, Instant::now() - limit)
         });
-        let Some(mut after) = read_back(context, &mut reader).await? else { break };
+        let Some(mut after) = read_back(context, &mut reader).await? else {
+            trace!("commands", "the data is too large to read back, so the workload ends");
+            break;
+        };
         check(context, &before, events, &mut after)?;
         before = after;
         request_comparisons(context).await;

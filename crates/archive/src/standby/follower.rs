@@ -200,7 +200,7 @@ impl<'a> Follower<'a> {
             && manifest.writer.id != self.id
             && !may_discard_data(self.state, self.id, &manifest.writer)
         {
-            self.archive.confirm_writer(manifest.writer.id).await?;
+            self.archive.confirm_writer(&manifest.writer).await?;
             return Err(ArchiveError::Replaced);
         }
         let replaced_at =
@@ -597,7 +597,7 @@ pub async fn take_over(
     loop {
         let mut manifest = archive.head().await?.ok_or_else(no_backup)?;
         if manifest.writer.id != id && !may_be_replaced(&manifest.writer) {
-            archive.confirm_writer(manifest.writer.id).await?;
+            archive.confirm_writer(&manifest.writer).await?;
             return Ok(manifest.writer);
         }
         // The cluster may have been promoted and demoted while this node was paused.
