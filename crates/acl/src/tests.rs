@@ -157,6 +157,16 @@ fn site_that_has_saved_an_open_default_user_follows_an_open_primary() {
 }
 
 #[test]
+fn copied_users_that_a_promoted_site_has_saved_stay_revocable() {
+    let restricted = ("default", "on nopass +ping");
+    let shared = [restricted, ("ops", "on >leaked ~* +@all")];
+    let standby = after_start(&Users::default(), &[restricted]);
+    let promoted = after_copy(&standby, &after_start(&Users::default(), &shared));
+    let demoted = after_edit(&promoted, UsersEdit::Saved(users_with(&shared)));
+    assert_eq!(after_copy(&demoted, &Users::default()).get(b"ops"), None);
+}
+
+#[test]
 fn revoked_passwords_stay_revoked_when_the_primary_admits_anonymous_clients() {
     let file = [("default", "on >leaked ~* +@all"), ("ops", "on >leaked ~* +@all")];
     let first = after_start(&Users::default(), &file);

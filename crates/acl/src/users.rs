@@ -325,6 +325,10 @@ impl Users {
         long.retain(|other, prints| *other != node && prints.len() >= ALREADY_APPLIED_MAX / 2);
         self.record_declared(node, saved);
         self.already_applied.append(&mut long);
+        // A former standby saves users that it has copied, and that the other site may yet revoke.
+        if !self.superseded.is_empty() {
+            self.superseded = fingerprints(saved);
+        }
     }
 
     fn remember(&mut self, node: NodeId, declared: &UserMap, latest: Fingerprints) {
