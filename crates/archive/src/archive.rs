@@ -289,8 +289,10 @@ impl Archive {
             .rev()
             .filter(|directory| number_of(directory).is_some())
         {
+            // An operator may have renamed a damaged segment, for example to `0000000004-damaged`.
+            let sequence = |name: &String| number_of(name).filter(|n| segment_name(*n) == *name);
             if let last @ Some(_) =
-                self.store.list(directory).await?.iter().filter_map(|name| number_of(name)).max()
+                self.store.list(directory).await?.iter().filter_map(sequence).max()
             {
                 return Ok(last);
             }
@@ -399,15 +401,17 @@ impl Archive {
         }
     }
 
-    /// Stores a new object, reads it back, and checks that it has arrived in this archive.
+    /// Stores a new object, checks that the location has this archive, and reads the object back.
+    ///
+    /// The check lies between the two. A mount that is missing for both the write and the read
+    /// would otherwise go unnoticed, if it returned just before the check.
     pub async fn create_checked(&self, sealed @ (name, object): &(String, Bytes)) -> Result<()> {
         self.create(sealed).await?;
         if !enabled(Rule::WritesAreReadBack) {
             return Ok(());
         }
-        let read = self.store.get(name).await;
         self.check_location().await?;
-        match read? == object {
+        match self.store.get(name).await? == object {
             true => Ok(()),
             false => Err(ArchiveError::damaged(name, "the store returns other bytes than it got")),
         }

@@ -9,8 +9,8 @@
 //! - renew the [token](Source::renew_token) that locks out clusters started from copied disks;
 //! - watch for another writer, and for the loss of the location.
 //!
-//! An object counts as stored once it has been read back, and the location has then been found to
-//! have this archive. Only then does the status advance, and do the replicas free their entries.
+//! An object counts as stored once the location has been found to have this archive, and the object
+//! has been read back. Only then does the status advance, and do the replicas free their entries.
 //!
 //! The newest segment records the archiver's progress, so any node can take over. Suppose that node
 //! 2 takes over after segment 7 while node 1 still runs. Both try to create segment 8, and the

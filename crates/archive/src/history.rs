@@ -139,13 +139,10 @@ impl<'a> History<'a> {
     /// Returns the last cut at or before a time. If the clock has gone back, each era may have one,
     /// and the closest is used.
     pub async fn at(&self, time: Millis) -> Result<Moment> {
-        if time > time_of(&self.head) {
-            self.loss.clone().map_or(Ok(()), Err)?;
-        }
         let (oldest, mut next, mut best) =
             (self.oldest().await?, Some(self.head.clone()), None::<Manifest>);
         // A lost segment might be the closest cut, unless an earlier era has one at exactly that time.
-        let mut loss = None;
+        let mut loss = self.loss.clone().filter(|_| time > time_of(&self.head));
         while let Some(last) = next {
             let era = last.era.max(oldest.mark.sequence);
             match self.search_era(era, last, time).await {
@@ -160,7 +157,16 @@ impl<'a> History<'a> {
                 Err(error) if error.is_loss() => loss = loss.or(Some(error)),
                 Err(error) => return Err(error),
             }
-            (next, _) = self.archive.first_readable((oldest.mark.sequence..era).rev()).await?;
+            let skipped;
+            (next, skipped) =
+                self.archive.first_readable((oldest.mark.sequence..era).rev()).await?;
+            // The end of the earlier era is lost, so its cuts may reach up to any time.
+            let is_close = |best| time.0.saturating_sub(time_of(best).0) <= ERA_MARGIN_MS;
+            if !best.as_ref().is_some_and(is_close)
+                && next.as_ref().is_none_or(|next| time_of(next) < time)
+            {
+                loss = loss.or(skipped);
+            }
         }
         loss.map_or(Ok(()), Err)?;
         let too_early = || {

@@ -370,28 +370,75 @@ fn idle_cluster_sends_few_requests_and_a_wrong_date_deletes_nothing() {
     });
 }
 
+/// Writes through node 1, and returns the segment and the time of the cut that follows.
+fn write_cut(cluster: &Cluster) -> (u64, Millis) {
+    cluster.call(1, "INCR n");
+    cluster.advance(seconds(3));
+    let archive = Archive::open(inspect("a"), None).now_or_never().unwrap().unwrap();
+    archive.head().now_or_never().unwrap().unwrap().unwrap().newest.unwrap()
+}
+
+/// Returns the segment that `restore --at` would choose.
+fn cut_at(time: Millis) -> Result<u64, ArchiveError> {
+    let archive = Archive::open(inspect("a"), None).now_or_never().unwrap().unwrap();
+    let history = History::read(&archive).now_or_never().unwrap().unwrap();
+    history.at(time).now_or_never().unwrap().map(|cut| cut.manifest.mark.sequence)
+}
+
 #[test]
 fn lost_segment_hides_no_cut_from_before_the_clock_went_back() {
     Setup::new().nodes(1).with(ARCHIVE).with("partitions: 1").run(|cluster| {
-        let write = || {
-            cluster.call(1, "INCR n");
-            cluster.advance(seconds(3));
-            let archive = Archive::open(inspect("a"), None).now_or_never().unwrap().unwrap();
-            archive.head().now_or_never().unwrap().unwrap().unwrap().newest.unwrap()
-        };
+        let write = || write_cut(cluster);
         let (wanted, time) = [write(), write(), write()][1];
         cluster.shift_clock(1, -20_000);
         let later: Vec<_> = (0..8).map(|_| write()).collect();
         let (lost, _) = *later.iter().rfind(|(_, at)| *at < time).unwrap();
         assert!(lost > later[0].0 && later[7].1 > time, "{time:?} is not among {later:?}");
-        fs::write(directory("a").join(segment_name(lost)), "QRAR").unwrap();
-        let cut_at = |time| {
-            let archive = Archive::open(inspect("a"), None).now_or_never().unwrap().unwrap();
-            let history = History::read(&archive).now_or_never().unwrap().unwrap();
-            history.at(time).now_or_never().unwrap().map(|cut| cut.manifest.mark.sequence)
-        };
+        let lose = |sequence| fs::write(directory("a").join(segment_name(sequence)), "QRAR");
+        lose(lost).unwrap();
         assert_eq!(cut_at(time).unwrap(), wanted);
         assert!(cut_at(Millis(time.0 + 1)).is_err(), "the lost cut might be closer");
+        (lost..count(&directory("a/log")) as u64).try_for_each(lose).unwrap();
+        assert_eq!(cut_at(time).unwrap(), wanted, "the newest segments are lost");
+    });
+}
+
+#[test]
+fn loss_of_the_last_cut_before_the_clock_went_back_is_reported() {
+    Setup::new().nodes(1).with(ARCHIVE).with("partitions: 1").run(|cluster| {
+        let [_, _, (lost, time)] = [(); 3].map(|()| write_cut(cluster));
+        cluster.shift_clock(1, -60_000);
+        write_cut(cluster);
+        fs::write(directory("a").join(segment_name(lost)), "QRAR").unwrap();
+        assert!(cut_at(time).is_err_and(|error| error.is_loss()));
+    });
+}
+
+#[test]
+fn renamed_segment_does_not_stop_the_archive() {
+    Setup::new().nodes(1).with(ARCHIVE).with("partitions: 1").run(|cluster| {
+        let [_, (last, _)] = [(); 2].map(|()| write_cut(cluster));
+        cluster.kill(1);
+        let path = directory("a").join(segment_name(last));
+        fs::rename(&path, format!("{}-damaged", path.display())).unwrap();
+        cluster.start(1);
+        cluster.call(1, "INCR n");
+        archived(cluster);
+        assert!(cluster.admin(&command("verify-backup", "")).contains("intact: 1 keys"));
+    });
+}
+
+#[test]
+fn mount_that_returns_during_a_write_leaves_no_hole_in_the_log() {
+    Setup::new().nodes(1).with(ARCHIVE).with("partitions: 1").run(|cluster| {
+        write_cut(cluster);
+        // The outage includes a segment's creation and one more request.
+        for first in 1..6 {
+            let _ = fs::remove_dir_all(directory("mount point"));
+            with_store(|store| (store.requests, store.unmounted_requests) = (0, first..first + 2));
+            let [_, (last, _)] = [(); 2].map(|()| write_cut(cluster));
+            assert_eq!(count(&directory("a/log")) as u64, last + 1, "from request {first}");
+        }
     });
 }
 
