@@ -121,7 +121,7 @@ impl Store {
     /// cluster's `reply` shows. Runs any other command unchanged.
     pub fn run_like(&mut self, command: &Command, reply: &Value) -> Value {
         match (command.spec.name, reply) {
-            ("xadd", Value::Bulk(id)) if let Some(at) = command.position("*") => {
+            ("xadd", Value::Bulk(id)) if let Some(at) = command.generated_id() => {
                 let mut command = command.clone();
                 command.args[at].clone_from(id);
                 self.run(&command)
@@ -140,8 +140,7 @@ impl Store {
 
     /// Returns whether [`Store::run_like`] needs the cluster's reply to predict the effect.
     pub fn needs_reply(command: &Command) -> bool {
-        command.spec.name == "spop"
-            || command.spec.name == "xadd" && command.position("*").is_some()
+        command.spec.name == "spop" || command.generated_id().is_some()
     }
 
     /// Runs the command whose name is `name` on a key.
