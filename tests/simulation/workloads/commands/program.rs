@@ -82,17 +82,16 @@ impl Command {
 
     /// Returns the position of an `XADD`'s ID if that is `*`. A key or value may be `*` too.
     pub fn generated_id(&self) -> Option<usize> {
-        let mut at = 2;
-        while self.spec.name == "xadd" {
+        let mut at = (self.spec.name == "xadd").then_some(2)?;
+        loop {
             at += match &self.args.get(at)?.to_ascii_uppercase()[..] {
                 b"*" => return Some(at),
                 b"NOMKSTREAM" | b"KEEPREF" | b"DELREF" | b"ACKED" => 1,
                 b"MAXLEN" | b"MINID" if matches!(&self.args.get(at + 1)?[..], b"=" | b"~") => 3,
                 b"MAXLEN" | b"MINID" | b"LIMIT" => 2,
-                _ => break,
+                _ => return None,
             };
         }
-        None
     }
 }
 
