@@ -133,13 +133,14 @@ fn without_extras(value: Value) -> Value {
     }
 }
 
-/// Sorts the entries in a reply of `XREADGROUP CLAIM`, and rounds their idle times to zero or one.
+/// Sorts the entries in a reply of `XREADGROUP CLAIM`, and reduces each idle time to whether
+/// `XCLAIM` has backdated the entry. Any shorter time depends on the speed of the server.
 fn claims(value: Value) -> Value {
     match value {
         Value::Array(mut all) => {
             if let [Value::Bulk(_), Value::Array(_), Value::Int(idle), Value::Int(_)] = &mut all[..]
             {
-                *idle = i64::from(*idle > 0);
+                *idle = i64::from(*idle >= 500_000);
                 return Value::Array(all);
             }
             all = all.into_iter().map(claims).collect();
