@@ -11,7 +11,7 @@ use futures::future::BoxFuture;
 use quorate::net::frame;
 use quorate_acl::user::User;
 use quorate_acl::users::Users;
-use quorate_archive::archive::Archive;
+use quorate_archive::archive::{Archive, segment_name};
 use quorate_archive::codec::Codec;
 use quorate_archive::error::ArchiveError;
 use quorate_archive::history::History;
@@ -638,7 +638,7 @@ impl quorate_archive::store::Store for OneSegment {
     }
 
     fn list<'a>(&'a self, _: &'a str) -> Stored<'a, Vec<String>> {
-        async { Ok(vec!["0".into()]) }.boxed()
+        async { Ok(vec![segment_name(0)]) }.boxed()
     }
 
     fn create<'a>(&'a self, _: &'a str, _: bytes::Bytes) -> Stored<'a, ()> {
