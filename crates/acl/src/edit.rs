@@ -90,6 +90,10 @@ impl UsersEdit {
                 }
             }
         }
+        // A standby takes the record of its primary, which must be the same at every copy.
+        if !matches!(self, UsersEdit::Follow(_)) {
+            users.record_revoked(before);
+        }
         if users != *before {
             users.advance();
         }

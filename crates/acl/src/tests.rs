@@ -158,12 +158,29 @@ fn site_that_has_saved_an_open_default_user_follows_an_open_primary() {
 
 #[test]
 fn copied_users_that_a_promoted_site_has_saved_stay_revocable() {
-    let restricted = ("default", "on nopass +ping");
-    let shared = [restricted, ("ops", "on >leaked ~* +@all")];
-    let standby = after_start(&Users::default(), &[restricted]);
-    let promoted = after_copy(&standby, &after_start(&Users::default(), &shared));
-    let demoted = after_edit(&promoted, UsersEdit::Saved(users_with(&shared)));
-    assert_eq!(after_copy(&demoted, &Users::default()).get(b"ops"), None);
+    let (restricted, ops) = (("default", "on nopass +ping"), ("ops", "on >leaked ~* +@all"));
+    let open = || UsersEdit::Set(ArgvBuf::from_iter(["default", "~*", "+@all"]));
+    for default in [restricted, ("default", "on nopass ~* +@all")] {
+        let primary = after_start(&Users::default(), &[default, ops]);
+        let promoted = after_copy(&after_start(&Users::default(), &[restricted]), &primary);
+        let demoted = after_edit(&promoted, UsersEdit::Saved(promoted.all().clone()));
+        let primary = after_edit(&after_copy(&primary, &promoted), open());
+        let primary = after_edit(&primary, UsersEdit::Delete(ArgvBuf::from_iter(["ops"])));
+        assert_eq!(after_copy(&demoted, &primary).get(b"ops"), None, "{default:?}");
+    }
+}
+
+#[test]
+fn site_that_has_never_copied_drops_the_credentials_that_its_primary_has_revoked() {
+    let file = [("default", "on >leaked +@all"), ("ops", "on +@all"), ("own", "on >own ~* +@all")];
+    let primary = after_start(&Users::default(), &file[..2]);
+    let primary = after_start(&primary, &[("default", "on nopass ~* +@read")]);
+    // The record survives a promotion of another site.
+    for primary in [&primary, &after_copy(&Users::default(), &primary)] {
+        let standby = after_copy(&after_start(&Users::default(), &file), primary);
+        let enabled = standby.all().values().filter(|user| user.is_on());
+        assert_eq!(Vec::from_iter(enabled.map(|user| &**user.name())), [b"own"]);
+    }
 }
 
 #[test]

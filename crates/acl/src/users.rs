@@ -18,7 +18,7 @@
 //! declared 2 app 5c1f…   hash of node 2's declaration of app; node 0 means the latest applied
 //! anonymous on nopass …  the latest declaration of default, if it needs no password
 //! overtaken 2 77b0…      hash of declarations applied elsewhere, which node 2 must not reapply
-//! superseded app 5c1f…   hash of a standby's declaration, which its primary's users have replaced
+//! revoked 5c1f… 77b0…    hashes of the names and passwords that users have had, oldest first
 //! created app 3          the revision that created this user
 //! setting maxmemory 512  an override, whose value is the rest of the line
 //! setting last-backup 17 the Unix second of the last complete backup, which is not an override
@@ -45,6 +45,9 @@ const LATEST: NodeId = NodeId(0);
 /// The maximum length of each node's list in `already_applied`, which holds configuration versions
 /// that other nodes have applied and that node has not loaded yet. The oldest are dropped.
 const ALREADY_APPLIED_MAX: usize = 32;
+
+/// The maximum number of revoked names and passwords that are remembered. The oldest are dropped.
+const REVOKED_MAX: usize = 1024;
 
 /// The name under which the time of the last backup is serialised. It has the form of a setting,
 /// because builds that do not know a setting skip it.
@@ -87,8 +90,9 @@ pub struct Users {
     /// For each node, the fingerprints of declarations that were already applied through another
     /// node, oldest first. Loading one of them later changes no user.
     already_applied: BTreeMap<NodeId, Vec<u64>>,
-    /// The declarations that a copy of the primary's users has replaced.
-    superseded: Fingerprints,
+    /// The [credentials] that users of this cluster or of its former primaries have lost, oldest
+    /// first.
+    revoked: Vec<u64>,
     created: BTreeMap<Arc<[u8]>, u64>,
     /// The values of the overridden settings, by name. No value contains a line break.
     overrides: BTreeMap<String, String>,
@@ -103,7 +107,7 @@ impl Default for Users {
             by_name: UserMap::new(),
             declared: BTreeMap::new(),
             already_applied: BTreeMap::new(),
-            superseded: BTreeMap::new(),
+            revoked: Vec::new(),
             anonymous: None,
             created: BTreeMap::new(),
             overrides: BTreeMap::new(),
@@ -148,8 +152,9 @@ impl Users {
                     let node = NodeId(number(node, 10)?.try_into().ok()?);
                     users.already_applied.entry(node).or_default().push(number(print, 16)?);
                 }
-                [b"superseded", name, print] => {
-                    users.superseded.insert(name.into(), number(print, 16)?);
+                [b"revoked", ref prints @ ..] => {
+                    users.revoked =
+                        prints.iter().map(|print| number(print, 16)).collect::<Option<_>>()?
                 }
                 [b"created", name, at] => drop(users.created.insert(name.into(), number(at, 10)?)),
                 _ => return None,
@@ -184,8 +189,9 @@ impl Users {
                     .flat_map(|print| format!("overtaken {node} {print:x}\n").into_bytes()),
             );
         }
-        for (name, print) in &self.superseded {
-            text.extend([&b"superseded "[..], name, format!(" {print:x}\n").as_bytes()].concat());
+        if !self.revoked.is_empty() {
+            let prints: String = self.revoked.iter().map(|print| format!(" {print:x}")).collect();
+            text.extend(format!("revoked{prints}\n").into_bytes());
         }
         for (name, at) in &self.created {
             text.extend([&b"created "[..], name, format!(" {at}\n").as_bytes()].concat());
@@ -325,10 +331,6 @@ impl Users {
         long.retain(|other, prints| *other != node && prints.len() >= ALREADY_APPLIED_MAX / 2);
         self.record_declared(node, saved);
         self.already_applied.append(&mut long);
-        // A former standby saves users that it has copied, and that the other site may yet revoke.
-        if !self.superseded.is_empty() {
-            self.superseded = fingerprints(saved);
-        }
     }
 
     fn remember(&mut self, node: NodeId, declared: &UserMap, latest: Fingerprints) {
@@ -354,16 +356,18 @@ impl Users {
     /// standby that declares a protected default user. The standby then keeps that user. It also
     /// keeps its declared administrators, unless the primary has others.
     ///
-    /// The exception does not bring back a declaration that a copy has replaced, even with an equal
-    /// user. The primary may have shared its password, and revoked it since. The default user is
-    /// then disabled, unless it was declared without a password.
+    /// The exception keeps no user whose name or password the primary has, or has had. The primary
+    /// decides about those, and may have revoked them. The default user is then disabled, unless it
+    /// was declared without a password.
     pub(super) fn follow(&mut self, primary: &Users) {
         let declarations = self.declared.get(&LATEST).cloned().unwrap_or_default();
-        self.superseded.retain(|name, print| declarations.get(name) == Some(print));
+        let mut known = primary.credentials();
+        known.extend(&primary.revoked);
+        self.revoked.clone_from(&primary.revoked);
         let mut own = self.by_name.clone();
         own.retain(|name, user| {
             declarations.get(name) == Some(&fingerprint(&user.rules()))
-                && !self.superseded.contains_key(name)
+                && !credentials(user).any(|print| known.contains(&print))
         });
         own.extend(self.anonymous.clone().map(|user| (DEFAULT.into(), user)));
         let is_open = |user: &Arc<User>| user.accepts(None) && user.rights().allow_access();
@@ -377,8 +381,6 @@ impl Users {
         own.retain(|name, user| {
             keeps_default && (**name == *DEFAULT || !has_others && is_administrator(name, user))
         });
-        self.superseded
-            .extend(declarations.into_iter().filter(|(name, _)| !own.contains_key(name)));
         if keeps_default && !own.contains_key(DEFAULT) {
             own.extend(User::new(DEFAULT).map(|disabled| (DEFAULT.into(), Arc::new(disabled))));
         }
@@ -389,6 +391,18 @@ impl Users {
             // This closes the connections of a user that was deleted and recreated between copies.
             self.created.extend(primary.created.get(name).map(|at| (name.clone(), *at)));
         }
+    }
+
+    /// Remembers the credentials that the users have lost since `before`.
+    pub(super) fn record_revoked(&mut self, before: &Users) {
+        let lost = &before.credentials() - &self.credentials();
+        self.revoked.retain(|print| !lost.contains(print));
+        self.revoked.extend(lost);
+        self.revoked.drain(..self.revoked.len().saturating_sub(REVOKED_MAX));
+    }
+
+    fn credentials(&self) -> BTreeSet<u64> {
+        self.by_name.values().flat_map(|user| credentials(user)).collect()
     }
 
     pub(super) fn replace(&mut self, all: &UserMap) {
@@ -421,6 +435,13 @@ impl Users {
             self.put(open);
         }
     }
+}
+
+/// Returns the fingerprints of a user's passwords and of its name, which a client certificate can
+/// claim. Every cluster has a default user, so that name is omitted.
+fn credentials(user: &User) -> impl Iterator<Item = u64> {
+    let name = (**user.name() != *DEFAULT).then(|| fingerprint(user.name()));
+    user.passwords().iter().map(|hash| fingerprint(hash.hex().as_bytes())).chain(name)
 }
 
 fn fingerprints(users: &UserMap) -> Fingerprints {
