@@ -145,6 +145,7 @@ impl<'a> History<'a> {
         let mut loss = self.loss.clone().filter(|_| time > time_of(&self.head));
         while let Some(last) = next {
             let era = last.era.max(oldest.mark.sequence);
+            let reach = time.min(last.earlier_eras_until);
             match self.search_era(era, last, time).await {
                 Ok(Some(found)) if time_of(&found) == time => return self.cut_of(&found).await,
                 Ok(Some(found)) => {
@@ -160,8 +161,8 @@ impl<'a> History<'a> {
             let skipped;
             (next, skipped) =
                 self.archive.first_readable((oldest.mark.sequence..era).rev()).await?;
-            // The end of the earlier era is lost, so its cuts may reach up to any time.
-            let is_close = |best| time.0.saturating_sub(time_of(best).0) <= ERA_MARGIN_MS;
+            // The end of the earlier era is lost, so one of its cuts may be as late as `reach`.
+            let is_close = |best| reach.0.saturating_sub(time_of(best).0) <= ERA_MARGIN_MS;
             if !best.as_ref().is_some_and(is_close)
                 && next.as_ref().is_none_or(|next| time_of(next) < time)
             {

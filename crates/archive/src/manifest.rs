@@ -64,6 +64,8 @@ pub struct Manifest {
     /// The first segment since the archiver's clock last went back. The times of cuts increase from
     /// there on.
     pub era: u64,
+    /// The latest time of any cut before that segment.
+    pub earlier_eras_until: Millis,
     /// The writer's [token](crate::source::Source::renew_token), or 0.
     pub token: u64,
     /// The segment of the oldest cut that is retained.
@@ -539,6 +541,7 @@ impl Manifest {
                 self.events.gap = backlog.gap(time, is_switchover);
                 if time <= previous {
                     self.era = self.mark.sequence;
+                    self.earlier_eras_until = self.earlier_eras_until.max(previous);
                 }
             }
         }

@@ -411,6 +411,12 @@ fn loss_of_the_last_cut_before_the_clock_went_back_is_reported() {
         write_cut(cluster);
         fs::write(directory("a").join(segment_name(lost)), "QRAR").unwrap();
         assert!(cut_at(time).is_err_and(|error| error.is_loss()));
+
+        // The lost cut cannot be the closest to a time after the clock has caught up.
+        cluster.advance(seconds(70));
+        let (newest, later) = write_cut(cluster);
+        assert!(later > time);
+        assert_eq!(cut_at(Millis(later.0 + 100_000)).unwrap(), newest);
     });
 }
 
