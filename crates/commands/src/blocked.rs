@@ -671,12 +671,14 @@ impl BlockedCall {
         Pop::One(head.partition, batch)
     }
 
-    /// Returns guard operations that fail unless the first `count` keys are empty.
+    /// Returns guard operations that fail unless the first `count` keys are empty. Before a pop,
+    /// they also fail for a key of another type.
     fn guards(&self, count: usize) -> Batch {
         let mut guards = Batch::new();
+        let before_pop = matches!(self.attempt, Attempt::Key(_)).then_some(&b""[..]);
         for key in &self.keys[..count] {
             let args = [self.argv.argv().get(key.arg_index), &key.want[..]];
-            guards.push(key.head, args);
+            guards.push(key.head, args.into_iter().chain(before_pop));
         }
         guards
     }

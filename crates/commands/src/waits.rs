@@ -7,12 +7,12 @@
 //!
 //! A second operation, the *guard*, fails if a key has data for the client. It depends only on the
 //! key's value, so it can be part of a transaction. For example, `BLPOP a b` guards `a` when it
-//! pops from `b`.
+//! pops from `b`. As in Redis, that pop also fails if `a` has another type by then.
 
 use super::call::Call;
 use super::codes;
 use super::command::{CommandGroup, Doc, PLAIN, READONLY, Spec, Split, data};
-use super::error::{CommandResult, SYNTAX};
+use super::error::{CommandResult, SYNTAX, WRONG_TYPE};
 use super::key_spec::KEY;
 use super::streams::read::{claimable, has_after};
 use quorate_base::ids::{Millis, NodeId};
@@ -26,7 +26,7 @@ use quorate_store::waiters::{ALL, Place, WaitTarget, Waiter};
 /// Internal operations, which clients cannot call by name.
 #[rustfmt::skip]
 pub(super) const OPERATIONS: &[Spec] = &[
-    Spec { name: "(empty)", arity: 3, flags: READONLY, keys: KEY, run: data(codes::GUARD, guard, Split::Single),
+    Spec { name: "(empty)", arity: -3, flags: READONLY, keys: KEY, run: data(codes::GUARD, guard, Split::Single),
         doc: doc("Fails if a key has data for a blocked client."), ..PLAIN },
     Spec { name: "(wait)", arity: 3, flags: READONLY, keys: KEY, run: data(codes::WAIT_IN_QUEUE, wait, Split::Single),
         doc: doc("Registers a blocked client on a key."), ..PLAIN },
@@ -285,15 +285,15 @@ fn time_to_next_claim(stream: Option<&Stream>, group: &[u8], min_idle: u64, now:
     min_idle.saturating_sub(waited).clamp(RECHECK_MS_MIN, RECHECK_MS_MAX)
 }
 
-/// Replies nil if the key has nothing of the wanted kind, and [`NOT_EMPTY`] otherwise.
+/// Replies nil if the key has nothing of the wanted kind, and [`NOT_EMPTY`] otherwise. A key of
+/// another type counts as empty, unless the guard precedes a pop, which a third argument indicates.
 fn guard(call: &mut Call<'_>) -> CommandResult {
     let (key, want) = (call.args.get(0), call.args.get(1));
-    match available(
-        call.tables,
-        WaitTarget { table: call.table, hash: call.hash, key, want, place: 0 },
-    ) {
-        0 => call.reply.nil_array(),
-        _ => call.reply.raw(NOT_EMPTY),
+    let target = WaitTarget { table: call.table, hash: call.hash, key, want, place: 0 };
+    match try_available(call.tables, target) {
+        None if call.args.len() > 2 => return Err(WRONG_TYPE),
+        None | Some(0) => call.reply.nil_array(),
+        Some(_) => call.reply.raw(NOT_EMPTY),
     }
     Ok(())
 }
@@ -329,7 +329,7 @@ pub(super) fn available(tables: &mut Tables, target: WaitTarget<'_>) -> usize {
 
 /// Like [`available`], but returns `None` if the condition can never be met, for example because
 /// the key has the wrong type.
-fn try_available(tables: &mut Tables, target: WaitTarget<'_>) -> Option<usize> {
+pub(super) fn try_available(tables: &mut Tables, target: WaitTarget<'_>) -> Option<usize> {
     let key = key_of(target);
     match decode_condition(target.want)? {
         WaitCondition::List => tables.list(key).ok().map(ListRef::len),

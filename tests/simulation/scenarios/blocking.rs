@@ -88,6 +88,24 @@ fn timeout_returns_nil_only_for_an_empty_list() {
 }
 
 #[test]
+fn woken_pop_fails_if_an_earlier_key_has_changed_its_type() {
+    Setup::new().run(|cluster| {
+        let apart = [1, 2].map(|id| cluster.key_on(id, "type"));
+        for [first, second] in [["{t}first".into(), "{t}second".into()], apart] {
+            let (mut woken, mut timed) = (cluster.connect(3), cluster.connect(3));
+            woken.send_all(&[&format!("BLPOP {first} {second} 0")]);
+            timed.send_all(&[&format!("BLPOP {first} nothing 1")]);
+            cluster.advance(ms(200));
+            cluster.call(1, &format!("SET {first} string"));
+            cluster.call(1, &format!("RPUSH {second} x"));
+            assert!(woken.reply().starts_with("-WRONGTYPE"), "{first}");
+            assert_eq!(timed.reply(), "nil");
+            assert_eq!(cluster.call(1, &format!("LLEN {second}")), "1");
+        }
+    });
+}
+
+#[test]
 fn competing_clients_always_pop_from_the_first_full_list() {
     Setup::new().run(|cluster| {
         let [high, low, empty] = [1, 2, 3].map(|id| cluster.key_on(id, "priority"));

@@ -8,9 +8,9 @@ use crate::argv::Argv;
 use crate::call::Call;
 use crate::codes;
 use crate::command::{PLAIN, Spec, Split, WRITE, data_with_keys};
-use crate::error::{CommandResult, SYNTAX};
+use crate::error::{CommandResult, SYNTAX, WRONG_TYPE};
 use crate::key_spec::NO_KEYS;
-use crate::waits::{NOT_EMPTY, available, doc, take};
+use crate::waits::{NOT_EMPTY, doc, take, try_available};
 use quorate_base::ids::{PartitionId, TableIndex};
 use quorate_batch::machine::StateMachine;
 use quorate_batch::{Args, Batch, Op, OpCode, OpHead};
@@ -31,7 +31,7 @@ pub(super) const OPERATIONS: &[Spec] = &[
 /// ```
 pub(crate) fn push_guarded(batch: &mut Batch, guards: &Batch, pop: OpHead, argv: Argv<'_>) {
     batch.push_arg([pop.code.0, guards.len() as u16].map(u16::to_le_bytes).as_flattened());
-    guards.iter().for_each(|guard| guard.args.iter().for_each(|arg| batch.push_arg(arg)));
+    guards.iter().for_each(|guard| guard.args.iter().take(2).for_each(|arg| batch.push_arg(arg)));
     batch.push(OpHead { code: codes::GUARDED, ..pop }, argv.from(1));
 }
 
@@ -64,17 +64,18 @@ fn visit_guarded_keys(table: TableIndex, args: Args<'_>, visit: &mut dyn FnMut(T
 fn guarded(call: &mut Call<'_>) -> CommandResult {
     let Call { partition, table, hash, now, .. } = *call;
     let head = OpHead { code: codes::GUARDED, partition, table, resp3: call.reply.resp3(), hash };
-    let (mut guards, pop) = read_guarded(head, call.args).ok_or(SYNTAX)?;
-    let has_data = guards.any(|at| {
+    let (guards, pop) = read_guarded(head, call.args).ok_or(SYNTAX)?;
+    for at in guards {
         let (key, want) = (call.args.get(at), call.args.get(at + 1));
         let hash = call.tables.hasher().hash(key);
-        available(call.tables, WaitTarget { table, hash, key, want, place: 0 }) > 0
-    });
-    let mut reply = Vec::new();
-    match has_data {
-        true => reply.extend_from_slice(NOT_EMPTY),
-        false => Redis::run(&pop, call.tables, now, &mut reply),
+        let target = WaitTarget { table, hash, key, want, place: 0 };
+        if try_available(call.tables, target).ok_or(WRONG_TYPE)? > 0 {
+            call.reply.raw(NOT_EMPTY);
+            return Ok(());
+        }
     }
+    let mut reply = Vec::new();
+    Redis::run(&pop, call.tables, now, &mut reply);
     call.reply.raw(&reply);
     Ok(())
 }
