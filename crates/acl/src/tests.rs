@@ -171,6 +171,18 @@ fn copied_users_that_a_promoted_site_has_saved_stay_revocable() {
 }
 
 #[test]
+fn revoked_user_stays_out_after_the_record_has_overflowed() {
+    let file = [("default", "off"), ("ops", "on >leaked ~* +@all")];
+    let mut primary = after_start(&after_start(&Users::default(), &file), &[]);
+    for number in 0..1100 {
+        let rules = ["app", "resetpass", &format!(">{number}")];
+        primary = after_edit(&primary, UsersEdit::Set(ArgvBuf::from_iter(rules)));
+    }
+    assert!(primary.get(b"default").is_some_and(|user| user.accepts(None)));
+    assert_eq!(after_copy(&after_start(&Users::default(), &file), &primary).get(b"ops"), None);
+}
+
+#[test]
 fn site_that_has_never_copied_drops_the_credentials_that_its_primary_has_revoked() {
     let file = [("default", "on >leaked +@all"), ("ops", "on +@all"), ("own", "on >own ~* +@all")];
     let primary = after_start(&Users::default(), &file[..2]);

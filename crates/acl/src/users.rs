@@ -46,7 +46,8 @@ const LATEST: NodeId = NodeId(0);
 /// that other nodes have applied and that node has not loaded yet. The oldest are dropped.
 const ALREADY_APPLIED_MAX: usize = 32;
 
-/// The maximum number of revoked names and passwords that are remembered. The oldest are dropped.
+/// The maximum number of revoked names and passwords that are remembered. Once the record is full,
+/// any credential may have been revoked.
 const REVOKED_MAX: usize = 1024;
 
 /// The name under which the time of the last backup is serialised. It has the form of a setting,
@@ -363,11 +364,12 @@ impl Users {
         let declarations = self.declared.get(&LATEST).cloned().unwrap_or_default();
         let mut known = primary.credentials();
         known.extend(&primary.revoked);
+        let may_forget = primary.revoked.len() >= REVOKED_MAX;
         self.revoked.clone_from(&primary.revoked);
         let mut own = self.by_name.clone();
         own.retain(|name, user| {
             declarations.get(name) == Some(&fingerprint(&user.rules()))
-                && !credentials(user).any(|print| known.contains(&print))
+                && !credentials(user).any(|print| may_forget || known.contains(&print))
         });
         own.extend(self.anonymous.clone().map(|user| (DEFAULT.into(), user)));
         let is_open = |user: &Arc<User>| user.accepts(None) && user.rights().allow_access();
