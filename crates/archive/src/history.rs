@@ -181,10 +181,11 @@ impl<'a> History<'a> {
 
     /// Returns the last manifest of an era whose cut is not later than `time`, if there is one.
     async fn search_era(&self, era: u64, last: Manifest, time: Millis) -> Result<Option<Manifest>> {
-        let first = self.archive.oldest_manifest(era, last.mark.sequence).await?;
-        if time_of(&first) > time {
-            return Ok(None);
-        }
+        let (first, skipped) = self.archive.first_readable(era..=last.mark.sequence).await?;
+        let Some(first) = first.filter(|first| time_of(first) <= time) else {
+            // The wanted cut may be among the era's first segments, which are lost.
+            return skipped.filter(|_| last.era_began <= time).map_or(Ok(None), Err);
+        };
         if time_of(&last) <= time {
             return Ok(Some(last));
         }

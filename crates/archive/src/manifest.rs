@@ -64,6 +64,8 @@ pub struct Manifest {
     /// The first segment since the archiver's clock last went back. The times of cuts increase from
     /// there on.
     pub era: u64,
+    /// The time of that segment's cut.
+    pub era_began: Millis,
     /// The latest time of any cut before that segment.
     pub earlier_eras_until: Millis,
     /// The writer's [token](crate::source::Source::renew_token), or 0.
@@ -540,7 +542,7 @@ impl Manifest {
                 let is_switchover = self.writer.is_lossless && !self.has_cut_of_writer();
                 self.events.gap = backlog.gap(time, is_switchover);
                 if time <= previous {
-                    self.era = self.mark.sequence;
+                    (self.era, self.era_began) = (self.mark.sequence, time);
                     self.earlier_eras_until = self.earlier_eras_until.max(previous);
                 }
             }

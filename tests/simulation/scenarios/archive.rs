@@ -421,6 +421,20 @@ fn loss_of_the_last_cut_before_the_clock_went_back_is_reported() {
 }
 
 #[test]
+fn loss_of_the_first_cut_after_the_clock_went_back_is_reported() {
+    Setup::new().nodes(1).with(ARCHIVE).with("partitions: 1").run(|cluster| {
+        let (oldest, early) = write_cut(cluster);
+        cluster.advance(seconds(70));
+        write_cut(cluster);
+        cluster.shift_clock(1, -60_000);
+        let [(lost, time), _] = [(); 2].map(|()| write_cut(cluster));
+        fs::write(directory("a").join(segment_name(lost)), "QRAR").unwrap();
+        assert!(cut_at(Millis(time.0 + 100)).is_err_and(|error| error.is_loss()));
+        assert_eq!(cut_at(Millis(early.0 + 100)).unwrap(), oldest);
+    });
+}
+
+#[test]
 fn renamed_segment_does_not_stop_the_archive() {
     Setup::new().nodes(1).with(ARCHIVE).with("partitions: 1").run(|cluster| {
         let [_, (last, _)] = [(); 2].map(|()| write_cut(cluster));
