@@ -174,6 +174,10 @@ pub fn request(state: RoleState, command: Command) -> std::result::Result<RoleSt
     let RoleState { is_forced, promotion, .. } = state;
     let again = RoleState { is_forced, promotion, ..state.then(state.role) };
     Ok(match (command, state.role) {
+        // Any later epoch would skip this duty, and take the empty tables for the cluster's own data.
+        _ if duty(state) == Duty::Initialize => {
+            return Err("the standby is still starting: try again in a few seconds");
+        }
         (Command::Restart, _) => again,
         (Command::Restored, Restoring) => RoleState { role: Primary, ..again },
         (Command::Restored, _) => return Err("another command has ended the promotion"),

@@ -18,7 +18,7 @@ use crate::plan::{CLIENT_PORT, pick};
 use crate::run::Context;
 use fastrand::Rng;
 use futures::future::{try_join, try_join_all};
-use quorate_archive::role::{Command, request};
+use quorate_archive::role::{Command, Duty, duty, request};
 use quorate_base::archive::{ClusterRole, RoleState};
 use quorate_cluster::map::ClusterMap;
 use quorate_cluster::map::edit::MapEdit;
@@ -194,7 +194,11 @@ impl Operator<'_> {
     }
 
     fn send(&mut self, site: usize, command: Command) {
-        let next = request(self.roles[site].unwrap(), command).unwrap();
+        let state = self.roles[site].unwrap();
+        let next = match request(state, command) {
+            Err(_) if duty(state) == Duty::Initialize => return,
+            next => next.unwrap(),
+        };
         trace!("standby", "site {site}: {command:?}");
         self.sent = Some((site, next));
         self.promoted = (next.role == ClusterRole::Promoting).then_some(site);

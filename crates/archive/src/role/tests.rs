@@ -59,6 +59,15 @@ fn only_an_explicit_command_forgets_the_archive_or_leaves_a_fence() {
 }
 
 #[test]
+fn no_command_lets_a_new_standby_skip_its_initialisation() {
+    let new = RoleState { epoch: 0, ..state(Standby, None) };
+    for command in [Command::Promote, Command::ForcePromotion, Command::Restart] {
+        assert!(request(new, command).is_err(), "{command:?}");
+        assert!(request(after(new, Outcome::Initialized), command).is_ok(), "{command:?}");
+    }
+}
+
+#[test]
 fn forced_promotion_takes_over_later_unless_a_later_one_has() {
     let promotion = Promotion { promoted_at: Millis(20), ..Promotion::default() };
     let forced = request(state(Standby, Some(7)), Command::ForcePromotion).unwrap();
