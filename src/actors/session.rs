@@ -34,17 +34,19 @@ mod input;
 mod migrate;
 mod next;
 mod node_query;
+mod notices;
 mod outcome;
 mod persistence;
+mod programs;
 mod pubsub;
 mod reply;
 mod request;
 mod retry;
 mod script_batch;
-mod scripts;
 mod sentinel;
 mod statistics;
 mod transaction;
+mod under_locks;
 
 pub use self::console::serve_console;
 pub use self::http::{admit, run};
@@ -297,14 +299,12 @@ impl Session {
                 // Boxed, to keep the future small for connections that do not use tracking.
                 let reads = self.output.expects_invalidations()
                     && Box::pin(self.begin_round(&next)).await?;
-                if let Next::Run(Barrier::Exec(..) | Barrier::ScriptedExec(_)) = next {
+                if let Next::Run(Barrier::Exec(..)) = next {
                     self.keep_queued_replies();
                 }
                 self.answer_round().await?;
-                if self.executor.calls() > 0 {
-                    Box::pin(self.call_scripts()).await?;
-                }
-                if self.state.reads.writing {
+                // The expected writes may be those of the script that has ended the round.
+                if self.state.reads.writing && !matches!(next, Next::Run(Barrier::Call(..))) {
                     Box::pin(self.end_writes()).await?;
                 }
                 if reads && !next.may_read_keys() {
@@ -329,10 +329,6 @@ impl Session {
                     Next::Run(barrier) => Box::pin(self.run_barrier(barrier)).await?,
                     Next::Block(call, ms) => Box::pin(self.block(call, ms)).await?,
                     Next::Defer(deferral) => Box::pin(self.await_resumption(deferral)).await?,
-                    Next::Reject(error) => {
-                        self.out.extend_from_slice(&error);
-                        self.write_out().await?;
-                    }
                     Next::Malformed(error) => {
                         self.has_unparsed_input = self.state.client.user.is_some();
                         Reply::new(&mut self.out, false).error_bytes(&error);

@@ -65,6 +65,7 @@ use quorate_base::archive::ClusterRole;
 use quorate_base::ids::{NodeId, PartitionId, TableIndex, TableSet};
 use quorate_base::partition_map::PartitionMap;
 use quorate_base::rules::{Rule, enabled};
+use quorate_batch::retry::WaitLimits;
 use quorate_cluster::barrier::Hello;
 use quorate_cluster::map::ClusterMap;
 use quorate_cluster::map::tables::TablePhase;
@@ -233,6 +234,19 @@ impl WorkerState {
         if change.is_some_and(|change| change.phase == TablePhase::Closing) {
             self.clients.mark_requests(self.setup.steady());
         }
+    }
+
+    /// Returns the configured limits on a command's waits.
+    pub fn wait_limits(&self) -> WaitLimits {
+        WaitLimits { leader: self.node.limits().failover_wait, locks: self.setup.limits.lock_wait }
+    }
+
+    /// Returns whether a command that began at `begun` may be planned again after a split or merge.
+    /// Each plan waits again for its leaders, so a series of splits could otherwise hide a lost
+    /// partition for ever.
+    pub fn may_plan_again(&self, begun: tokio::time::Instant) -> bool {
+        let WaitLimits { leader, locks } = self.wait_limits();
+        begun.elapsed() < leader.max(locks)
     }
 
     /// Returns whether a partition's storage class has a log.

@@ -2,9 +2,10 @@
 //! replies are returned in command order.
 //!
 //! A *lane* is the queue of operations for one destination (a worker thread or a peer), and has at
-//! most one batch in flight. Different lanes share no keys, so without transactions all operations
-//! are sent at once. With transactions, a `Pipeline` decides which commands may start. Operations
-//! that become ready while their lane has a batch in flight go into its next batch.
+//! most one batch in flight. Different lanes share no keys, so usually all operations are sent at
+//! once. Transactions and scripts can use the keys of any lane. If there are any, a `Pipeline`
+//! decides which commands may start. Operations that become ready while their lane has a batch in
+//! flight go into its next batch.
 //!
 //! A destination may *defer* operations to limit the size of its replies. These are sent again.
 //! When too many reply bytes are buffered behind a missing reply, only the commands at the head of
@@ -27,7 +28,7 @@
 use super::machine::{StateMachine, covers_partition};
 use super::pipeline::Pipeline;
 use super::{Batch, Op, OpHead, OpResult, Replies};
-use quorate_base::ids::TableIndex;
+use quorate_base::ids::{PartitionId, TableIndex};
 use quorate_store::tables::KeyHasher;
 use smallvec::SmallVec;
 use std::collections::{BTreeMap, BTreeSet};
@@ -49,9 +50,20 @@ pub fn pipeline_key(hasher: KeyHasher, table: TableIndex, key: &[u8]) -> u64 {
     hasher.digest(key).wrapping_add(table.index() as u64)
 }
 
-/// Appends the pipeline hashes of the operation's keys to `keys`.
-pub fn op_keys<M: StateMachine>(op: &Op<'_>, hasher: KeyHasher, keys: &mut Vec<u64>) {
+/// Appends the pipeline hashes of the operation's keys to `keys`. Returns false if the operation
+/// may access other keys too.
+pub fn op_keys<M: StateMachine>(op: &Op<'_>, hasher: KeyHasher, keys: &mut Vec<u64>) -> bool {
     M::keys(op, &mut |table, key| keys.push(pipeline_key(hasher, table, key)));
+    !covers_partition::<M>(op)
+}
+
+/// A command whose keys [`InFlight::seal`] needs.
+#[derive(Clone, Copy, Debug)]
+pub enum Keyed<'a> {
+    /// An operation in a lane.
+    Op(Op<'a>),
+    /// The transaction with this number.
+    Transaction(usize),
 }
 
 /// A group of commands that a client sent together. It decides when each command is dispatched, and
@@ -64,10 +76,9 @@ pub struct InFlight {
     immediate: Replies,
     /// The position of each transaction in `order`.
     transactions: Vec<u32>,
-    /// The numbers of the transactions that may access keys that they do not name.
-    exclusive: Vec<u32>,
-    /// The dependencies between commands. `None` if there are no transactions, so that all commands
-    /// may start.
+    /// Whether an operation may access the keys of other partitions.
+    has_scripts: bool,
+    /// The dependencies between commands. `None` if all commands may start.
     dependencies: Option<Box<DependencyOrder>>,
     /// The position of the next command whose reply is due. `next_immediate` and `next_transaction`
     /// index the next immediate reply and the next transaction.
@@ -88,7 +99,7 @@ pub struct InFlight {
     suspended: usize,
 }
 
-/// The execution order for a group of commands that includes transactions.
+/// The execution order for a group of commands that includes transactions or scripts.
 #[derive(Debug, Default)]
 struct DependencyOrder {
     pipeline: Pipeline,
@@ -176,6 +187,30 @@ impl InFlight {
         self.order.push(queue);
     }
 
+    /// Records that one of the operations may access the keys of other partitions.
+    #[inline]
+    pub fn note_script(&mut self) {
+        self.has_scripts = true;
+    }
+
+    /// Returns whether [`InFlight::note_script`] has been called for this group.
+    #[inline]
+    pub fn has_scripts(&self) -> bool {
+        self.has_scripts
+    }
+
+    /// Moves the last `count` commands to another lane and partition. They must be operations of
+    /// one lane, and the group must not be sealed.
+    pub fn reroute_last(&mut self, count: usize, queue: u16, partition: PartitionId) {
+        let first = self.order.len() - count;
+        let from = &mut self.queues[usize::from(self.order[first] & !MUTE)].batch;
+        for op in from.split_off(from.len() - count).iter() {
+            let head = OpHead { partition, ..op.head };
+            self.queues[usize::from(queue)].batch.push_op(&Op { head, ..op });
+        }
+        self.order[first..].iter_mut().for_each(|turn| *turn = *turn & MUTE | queue);
+    }
+
     /// Appends all operations of `batch` for `queue`.
     pub fn ops(&mut self, queue: u16, batch: &Batch) {
         for op in batch.iter() {
@@ -200,30 +235,6 @@ impl InFlight {
         self.immediate.get(self.immediate.len() - 1)
     }
 
-    /// Removes the command that [`InFlight::end_immediate`] has just appended, and returns its
-    /// reply. Returns `None` if the last command is of another kind.
-    pub fn take_last_immediate(&mut self) -> Option<Vec<u8>> {
-        self.order.pop_if(|last| *last == IMMEDIATE)?;
-        self.immediate.ends.pop();
-        let start = self.immediate.start(self.immediate.len());
-        Some(self.immediate.bytes.split_off(start))
-    }
-
-    /// Removes all commands and passes them to `take`, if they are operations of one lane that
-    /// satisfy `is_wanted`, and none is muted. Otherwise does nothing.
-    pub fn take_ops(&mut self, is_wanted: impl Fn(OpHead) -> bool, take: impl FnMut(Op<'_>)) {
-        let first = self.order.first().and_then(|queue| self.queues.get_mut(usize::from(*queue)));
-        if let Some(DestinationQueue { batch, .. }) = first
-            && batch.len() == self.order.len()
-            && !self.has_mute
-            && batch.heads().all(is_wanted)
-        {
-            batch.iter().for_each(take);
-            batch.clear();
-            self.order.clear();
-        }
-    }
-
     /// Discards the bytes written to [`InFlight::immediate`] since the last finished reply.
     pub fn discard_immediate(&mut self) {
         self.immediate.discard_partial();
@@ -234,13 +245,6 @@ impl InFlight {
     pub fn push_transaction(&mut self) {
         self.transactions.push(self.order.len() as u32);
         self.order.push(TRANSACTION);
-    }
-
-    /// Appends a transaction that may access keys that it does not name, and so must run
-    /// exclusively.
-    pub fn push_exclusive_transaction(&mut self) {
-        self.exclusive.push(self.transactions.len() as u32);
-        self.push_transaction();
     }
 
     /// Suppresses the reply to the last command.
@@ -311,73 +315,75 @@ impl InFlight {
         resumed
     }
 
-    /// Closes the group and computes the dependencies between its commands. `keys` appends the key
-    /// hashes of the transaction with the given number.
-    pub fn seal<M: StateMachine>(
-        &mut self,
-        hasher: KeyHasher,
-        keys: impl Fn(usize, &mut Vec<u64>),
-    ) {
-        if self.transactions.is_empty() {
-            let with_ops = self.queues.iter_mut().filter(|queue| !queue.batch.is_empty());
-            with_ops.for_each(|queue| queue.is_fresh = true);
-            return;
+    /// Closes the group and computes the dependencies between its commands. `keys` appends a
+    /// command's key hashes, and returns false if the command may access other keys too.
+    #[inline]
+    pub fn seal(&mut self, keys: &dyn Fn(Keyed<'_>, &mut Vec<u64>) -> bool) {
+        if !self.transactions.is_empty() || self.has_scripts && !self.has_one_queue() {
+            return self.order_commands(keys);
         }
+        let with_ops = self.queues.iter_mut().filter(|queue| !queue.batch.is_empty());
+        with_ops.for_each(|queue| queue.is_fresh = true);
+    }
+
+    /// Returns whether all operations have the same lane and partition, which keeps their order.
+    fn has_one_queue(&self) -> bool {
+        let mut batches = self.queues.iter().map(|of| &of.batch).filter(|one| !one.is_empty());
+        batches
+            .next()
+            .is_none_or(|batch| batch.heads().all(|head| head.partition == batch.head(0).partition))
+            && batches.next().is_none()
+    }
+
+    fn order_commands(&mut self, keys: &dyn Fn(Keyed<'_>, &mut Vec<u64>) -> bool) {
         let (pipeline, numbers) =
             (Pipeline::with_capacity(self.len()), Vec::with_capacity(self.len()));
         let mut order = Box::new(DependencyOrder { pipeline, numbers });
         let (mut transactions, mut named) = (0, Vec::new());
         for (place, turn) in self.order.iter().enumerate() {
-            match turn & !MUTE {
+            let (command, number, queue) = match turn & !MUTE {
                 IMMEDIATE => {
-                    order.pipeline.push(None, []);
+                    order.pipeline.push_done();
                     order.numbers.push(0);
+                    continue;
                 }
                 TRANSACTION => {
-                    if self.exclusive.contains(&(transactions as u32)) {
-                        order.pipeline.push_exclusive(None);
-                    } else {
-                        keys(transactions, &mut named);
-                        order.pipeline.push(None, named.drain(..));
-                    }
-                    order.numbers.push(transactions as u32);
                     transactions += 1;
+                    (Keyed::Transaction(transactions - 1), transactions - 1, None)
                 }
-                queue => {
-                    let of = &mut self.queues[usize::from(queue)];
-                    let number = of.places.len();
-                    let op = of.batch.op(number);
-                    if covers_partition::<M>(&op) {
-                        order.pipeline.push_exclusive(Some(queue));
-                    } else {
-                        op_keys::<M>(&op, hasher, &mut named);
-                        order.pipeline.push(Some(queue), named.drain(..));
-                    }
+                lane => {
+                    let of = &mut self.queues[usize::from(lane)];
+                    let (number, op) = (of.places.len(), of.batch.op(of.places.len()));
                     of.places.push(place as u32);
-                    order.numbers.push(number as u32);
+                    // A peer passes a batch's partitions to several threads, which keep no order.
+                    let queue = u64::from(lane) << 32 | u64::from(op.head.partition.0);
+                    (Keyed::Op(op), number, Some(queue))
                 }
-            }
+            };
+            named.clear();
+            match keys(command, &mut named) {
+                true => order.pipeline.push(queue, named.iter().copied()),
+                false => order.pipeline.push_exclusive(queue),
+            };
+            order.numbers.push(number as u32);
         }
         self.dependencies = Some(order);
     }
 
     /// Starts every command whose dependencies allow it: operations are queued in their lanes, and
     /// the numbers of the transactions that the caller must begin are returned. Does nothing in a
-    /// group without transactions.
+    /// group without dependencies.
     pub fn start(&mut self) -> Vec<u32> {
         let mut begun = Vec::new();
         let is_full = self.is_full();
         let Some(order) = &mut self.dependencies else { return begun };
         while let Some(command) = order.pipeline.next() {
-            let turn = self.order[command as usize] & !MUTE;
-            // An immediate reply needs no more memory, and may already have been collected.
-            if is_full && turn != IMMEDIATE && command as usize != self.next_reply {
+            if is_full && command as usize != self.next_reply {
                 break;
             }
             order.pipeline.start(command);
             let number = order.numbers[command as usize];
-            match turn {
-                IMMEDIATE => order.pipeline.end(command),
+            match self.order[command as usize] & !MUTE {
                 TRANSACTION => begun.push(number),
                 queue => {
                     self.queues[usize::from(queue)].queue.insert(number);
@@ -628,11 +634,10 @@ impl InFlight {
             }
         }
         (self.next_reply, self.next_immediate, self.next_transaction, self.buffered) = (0, 0, 0, 0);
-        self.has_mute = false;
+        (self.has_mute, self.has_scripts) = (false, false);
         if self.dependencies.take().is_some() {
             self.ended.clear();
             self.transactions.clear();
-            self.exclusive.clear();
         }
     }
 }

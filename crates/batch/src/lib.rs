@@ -265,6 +265,16 @@ impl Batch {
         self.ops.push(OpEntry { head: op.head, args_end: self.ends.len() as u32 });
     }
 
+    /// Removes and returns the operations from index `first` on.
+    pub(crate) fn split_off(&mut self, first: usize) -> Batch {
+        let mut rest = Batch::new();
+        (first..self.len()).for_each(|index| rest.push_op(&self.op(index)));
+        self.ops.truncate(first);
+        self.ends.truncate(self.ends.len() - rest.ends.len());
+        self.data.truncate(self.data.len() - rest.data.len());
+        rest
+    }
+
     /// Decodes a batch from the argument bytes, end offsets and heads that [`Batch::encode`]
     /// writes.
     ///

@@ -5,9 +5,9 @@
 //! may run concurrently, unless a command between them orders them. An *exclusive* command may
 //! access keys that it does not name, so it overlaps with every other command.
 //!
-//! A *lane* is the queue of operations for one destination, a worker thread or a peer. The
-//! destination executes them in arrival order, so within a lane the earlier operation only needs to
-//! have started. A transaction has no lane, so overlapping commands wait until it finishes.
+//! Operations for the same partition and destination share a *queue*. They are executed in arrival
+//! order, so within a queue the earlier operation only needs to have started. A transaction has no
+//! queue, so overlapping commands wait until it finishes.
 //!
 //! Keys are identified by hash. A collision only causes an unnecessary wait.
 
@@ -30,7 +30,7 @@ pub(crate) struct Pipeline {
 
 #[derive(Debug, Default)]
 struct PipelinedCommand {
-    queue: Option<u16>,
+    queue: Option<u64>,
     progress: CommandProgress,
     /// The number of earlier commands that this command still waits for.
     waits: u32,
@@ -54,7 +54,7 @@ impl Pipeline {
     }
 
     /// Appends a command that names `keys`. Returns its number, starting at 0.
-    pub(crate) fn push(&mut self, queue: Option<u16>, keys: impl IntoIterator<Item = u64>) -> u32 {
+    pub(crate) fn push(&mut self, queue: Option<u64>, keys: impl IntoIterator<Item = u64>) -> u32 {
         let number = self.add(queue);
         let mut before: Vec<u32> = self.last_exclusive.into_iter().collect();
         before.extend(keys.into_iter().filter_map(|key| self.latest.insert(key, number)));
@@ -64,7 +64,7 @@ impl Pipeline {
 
     /// Appends an exclusive command, which waits for all earlier commands and blocks all later
     /// ones.
-    pub(crate) fn push_exclusive(&mut self, queue: Option<u16>) -> u32 {
+    pub(crate) fn push_exclusive(&mut self, queue: Option<u64>) -> u32 {
         let number = self.add(queue);
         let first = self.last_exclusive.unwrap_or(0);
         self.follow(number, (first..number).collect());
@@ -74,13 +74,19 @@ impl Pipeline {
         number
     }
 
+    /// Appends a command that has its reply already. It waits for nothing and delays nothing.
+    pub(crate) fn push_done(&mut self) {
+        let number = self.add(None);
+        self.commands[number as usize].progress = CommandProgress::Done;
+    }
+
     /// Returns the earliest command that may start.
     pub(crate) fn next(&self) -> Option<u32> {
         self.ready.first().copied()
     }
 
-    /// Marks a ready command as started. Its dependents in the same lane stop waiting for it,
-    /// because a lane executes in order.
+    /// Marks a ready command as started. Its dependents in the same queue stop waiting for it,
+    /// because a queue executes in order.
     pub(crate) fn start(&mut self, number: u32) {
         let ready = self.ready.remove(&number);
         assert!(ready, "a command starts once, when it is ready");
@@ -103,7 +109,7 @@ impl Pipeline {
         self.release(number, |_| true);
     }
 
-    fn add(&mut self, queue: Option<u16>) -> u32 {
+    fn add(&mut self, queue: Option<u64>) -> u32 {
         self.commands.push(PipelinedCommand { queue, ..PipelinedCommand::default() });
         self.commands.len() as u32 - 1
     }

@@ -184,7 +184,7 @@ pub(crate) const CONNECTION: Flags = 1 << 13;
 /// Adds a command without [`ADMIN`] to the ACL categories `@admin` and `@dangerous`.
 pub(crate) const ADMINISTRATION: Flags = 1 << 14;
 /// Adds a command to the ACL category `@scripting`.
-pub(crate) const SCRIPTING: Flags = 1 << 15;
+pub const SCRIPTING: Flags = 1 << 15;
 /// Puts a command in the ACL categories `@list`, `@set` and `@sortedset` instead of `@keyspace`.
 pub(crate) const SORTS: Flags = 1 << 16;
 /// The key positions depend on the other arguments, as with `numkeys` in `LMPOP`. `COMMAND` reports

@@ -46,7 +46,7 @@
 //! | Layer | Area | Modules |
 //! | --- | --- | --- |
 //! | Planning | One command | `resolve`, [`gate`], `request_plan`, [`plan`], `routing`, [`scan`], [`cluster_mode`], [`session`], [`sentinel`] |
-//! | | Transactions and scripts | [`transaction`], [`workspace`], [`ttl`], [`tracking`] |
+//! | | Transactions and scripts | [`transaction`], [`commit_plan`], [`workspace`], [`ttl`], [`tracking`] |
 //! | | Blocked clients | [`blocked`], `blocking_plan` |
 //! | Dispatch | The command table and the state machine | [`spec`], [`effects`] |
 //! | Handlers | Data types | `strings`, `bits`, `lcs`, `hashes`, `lists`, `sets`, `sorted_sets`, `streams`, `geo`, `hyperloglog` |
@@ -78,6 +78,7 @@ mod cluster;
 pub mod cluster_mode;
 mod codes;
 mod command;
+pub mod commit_plan;
 pub mod connection;
 pub mod describe;
 mod diagnostics;

@@ -104,9 +104,9 @@ const SCRIPT: &[Spec] = &[
 #[rustfmt::skip]
 pub(super) const OPERATIONS: &[Spec] = &[
     Spec { name: "(call)", arity: -1, flags: WRITE | SCRIPTING, keys: NO_KEYS, run: data(CALL, misplaced, Split::Partition),
-        doc: doc("7.0.0", "Runs a script on the leader of its keys' partition.", ""), ..PLAIN },
+        doc: doc("7.0.0", "Runs a program on the leader of its keys' partition.", ""), ..PLAIN },
     Spec { name: "(reading call)", arity: -1, flags: SCRIPTING, keys: NO_KEYS, run: data(READ_ONLY_CALL, misplaced, Split::Partition),
-        doc: doc("7.0.0", "Runs a read-only script on the leader of its keys' partition.", ""), ..PLAIN },
+        doc: doc("7.0.0", "Runs a read-only program on the leader of its keys' partition.", ""), ..PLAIN },
     Spec { name: "(kill)", arity: 2, flags: SCRIPTING, keys: NO_KEYS, run: data(KILL, misplaced, Split::Partition),
         doc: doc("7.0.0", "Stops the long-running script on a node.", ""), ..PLAIN },
     Spec { name: "(revoke)", arity: 1, flags: SCRIPTING, keys: NO_KEYS, run: data(REVOKE, misplaced, Split::Partition),

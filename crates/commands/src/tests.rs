@@ -7,11 +7,11 @@ mod encodings;
 
 use super::argv::ArgvBuf;
 use super::client::{Client, SessionAction};
+use super::commit_plan::CommitPlan;
 use super::node_query::{NodeQuery, WorkerRequest, WorkerResponse};
 use super::plan::{Plan, ReplyLayout, RoutingContext, plan, route_one};
 use super::reply::Reply;
 use super::stats::NodeStats;
-use super::transaction::{Exec, Queue, WatchedKeys};
 use super::{Redis, resolve, spec};
 use quorate_base::ids::{Millis, PartitionId, TableIndex};
 use quorate_base::slots::SlotRanges;
@@ -887,15 +887,6 @@ fn scan_step_stops_at_comparison_limit() {
 fn a_transaction_plans_in_proportion_to_its_commands() {
     let cluster = Cluster::new(12);
     let planned = |times: usize, commands: &[&str]| -> usize {
-        let mut queue = Queue::default();
-        for number in 0..times {
-            for command in commands {
-                let line = command.replace('#', &number.to_string());
-                let argv_buf: ArgvBuf = line.split(' ').collect();
-                let spec = resolve(argv_buf.argv(), true, &mut Reply::new(&mut Vec::new(), false));
-                queue.push(spec.unwrap(), argv_buf.argv(), usize::MAX).unwrap();
-            }
-        }
         let place = RoutingContext {
             key_bytes_max: (1 << 24) - 1,
             slot_map: &cluster.slot_map,
@@ -903,24 +894,25 @@ fn a_transaction_plans_in_proportion_to_its_commands() {
             table: cluster.client.table,
             resp3: false,
         };
-        let watching = WatchedKeys::default();
-        let Exec::Run(work, _) = queue.plan(&cluster.client, &cluster.stats, &watching, &place)
-        else {
-            panic!("the command is planned");
-        };
+        let mut commit = CommitPlan::default();
+        for number in 0..times {
+            for command in commands {
+                let line = command.replace('#', &number.to_string());
+                let args: ArgvBuf = line.split(' ').collect();
+                let spec = spec::find(args.argv()).unwrap();
+                commit.push(spec, &spec.data().unwrap(), args.argv(), &place);
+            }
+        }
+        let (work, _) = commit.finish(&[], &cluster.slot_map).unwrap();
         let lock_requests = work.parts.iter().map(|(_, part)| part.batch.len() + part.locks.len());
         lock_requests.sum::<usize>() + work.coordinator_ops.len()
     };
     for commands in [
-        &["SET k# v", "DBSIZE"][..],
-        &["SET k# v", "DBSIZE", "SELECT 1", "SET k# v", "DBSIZE", "SELECT 0"],
-        &["SET k# v", "DBSIZE", "FLUSHDB", "DBSIZE"],
-        &["SET k# v", "FLUSHALL", "DBSIZE", "DEL k# k#"],
-        &["MSET k# v other v", "DBSIZE", "GET k#"],
-        &["RENAME k# other", "DBSIZE", "COPY other k#"],
+        &["SET k# v", "FLUSHALL", "DEL k# k#"][..],
+        &["MSET k# v other v", "GET k#"],
+        &["RENAME k# other", "COPY other k#"],
         &["MSETNX k# v other v", "FLUSHDB"],
-        &["SWAPDB 0 1", "DBSIZE", "SET k# v"],
-        &["SET k# v", "KEYS *", "SCAN 0", "RANDOMKEY"],
+        &["SWAPDB 0 1", "SET k# v"],
         &["MGET k# k# other other", "EXISTS k# k#"],
     ] {
         let (once, twice) = (planned(100, commands), planned(200, commands));

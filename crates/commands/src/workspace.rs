@@ -45,6 +45,12 @@ const EVENTUAL: CommandError = CommandError::new(
     &"ERR scripts are not supported on eventual tables: replicas share no common point in time",
 );
 
+/// Returns whether a workspace can run this command on a whole table.
+pub(crate) fn supports_whole(code: OpCode) -> bool {
+    use codes::{DBSIZE, FLUSHALL, FLUSHDB, KEYS, RANDOMKEY, SCAN};
+    matches!(code, DBSIZE | FLUSHALL | FLUSHDB | KEYS | RANDOMKEY | SCAN)
+}
+
 /// The reason why a script run must abort.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AbortReason {
@@ -72,8 +78,10 @@ pub struct Workspace {
     /// The opcode of the effects. As in Redis, the first write decides whether the memory limit
     /// applies to the script.
     kind: Option<OpCode>,
+    /// Whether the memory limit applies to any of the runs since [`Workspace::clear`]. The calls of
+    /// a `MULTI` share a workspace.
+    adds_data: bool,
     emptied: [bool; TABLES],
-
     replay: ReplayTime,
     /// The limit on the size of the effects, in bytes.
     bytes_max: usize,
@@ -94,10 +102,9 @@ impl Workspace {
             replaced: Batch::new(),
             changed: None,
             kind: None,
+            adds_data: false,
             emptied: [false; TABLES],
-
             replay: ReplayTime::default(),
-
             bytes_max,
             rng_state: 0,
             is_direct: false,
@@ -158,6 +165,7 @@ impl Workspace {
                 return refuse(refusal_text(&refusal).into());
             }
             self.kind = Some(if grows { codes::GROWING_EFFECT } else { codes::EFFECT });
+            self.adds_data |= grows;
         }
         let one = plan::route_one(spec, argv, place).filter(|_| data.visit_keys.is_none());
         if one.is_none() {
@@ -321,9 +329,9 @@ impl Workspace {
         self.is_heavy
     }
 
-    /// Returns whether the memory limit applies to the run.
+    /// Returns whether the memory limit applies to the effects.
     pub fn adds_data(&self) -> bool {
-        self.kind == Some(codes::GROWING_EFFECT)
+        self.adds_data
     }
 
     /// Returns the tables that the run has flushed.
@@ -353,7 +361,7 @@ impl Workspace {
         }
         self.drop_copies();
         self.effects.clear();
-        (self.changed, self.is_direct, self.is_heavy) = (None, false, false);
+        (self.changed, self.is_direct, self.is_heavy, self.adds_data) = (None, false, false, false);
         (self.emptied, self.replay) = ([false; TABLES], ReplayTime::default());
     }
 }

@@ -287,7 +287,7 @@ fn connected_by_keys<T>(clients: Vec<QueuedCall<T>>) -> impl Iterator<Item = Vec
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::program::Program;
+    use crate::script::Script;
     use quorate_base::ids::TableIndex;
     use quorate_base::slots::SlotRanges;
     use quorate_commands::argv::ArgvBuf;
@@ -305,7 +305,7 @@ mod tests {
         let place =
             RoutingContext { slot_map: &slot_map, hasher, table, resp3: false, key_bytes_max: 9 };
         let (text, flags) = (Default::default(), ScriptFlags::default());
-        let program = Program { sha: Sha::of(b""), text, function: None, flags };
+        let script = Script { sha: Sha::of(b""), text, function: None, flags };
         let eval = (spec::lookup(b"eval").unwrap(), Callee::Source);
         let queued = clients.split(' ').map(|client| {
             let mut calls = CallList::default();
@@ -313,7 +313,7 @@ mod tests {
                 let count = keys.len().to_string();
                 let args = [&b"eval"[..], b"", count.as_bytes()].into_iter();
                 let args: ArgvBuf = args.chain(keys.as_bytes().chunks(1)).collect();
-                calls.push(eval, args.argv(), &program, &place, (0, 0)).unwrap();
+                calls.push(eval, args.argv(), &script, &place, (0, 0)).unwrap();
             }
             QueuedCall {
                 key_hashes: PredictedKeys::default().key_hashes(&calls, &place),

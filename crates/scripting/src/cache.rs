@@ -15,7 +15,7 @@
 //! lease from that response would keep the flushed scripts usable on node 2.
 
 use super::libraries::Libraries;
-use crate::program::Program;
+use crate::script::Script;
 use quorate_base::ids::Now;
 use quorate_base::lease::LeaseTerm;
 use quorate_commands::catalog::{CatalogReply, NO_LIBRARIES};
@@ -36,7 +36,7 @@ const CACHED_BYTES_MAX: usize = 32 << 20;
 /// A worker thread's copy of the catalog.
 #[derive(Debug)]
 pub struct CatalogCache {
-    scripts: BTreeMap<Sha, Program>,
+    scripts: BTreeMap<Sha, Script>,
     bytes: usize,
     flushes: u64,
     libraries: Arc<Libraries>,
@@ -120,12 +120,12 @@ impl CatalogCache {
     }
 
     /// Returns the cached script with this digest. Does not check the lease.
-    pub fn script(&self, sha: Sha) -> Option<&Program> {
+    pub fn script(&self, sha: Sha) -> Option<&Script> {
         self.scripts.get(&sha)
     }
 
     /// Caches a script, unless a flush has happened since the catalog returned it in `answer`.
-    pub fn insert_script(&mut self, program: Program, answer: Option<&CatalogReply>) {
+    pub fn insert_script(&mut self, script: Script, answer: Option<&CatalogReply>) {
         if answer.is_some_and(|answer| answer.flushes != self.flushes) {
             return;
         }
@@ -134,13 +134,13 @@ impl CatalogCache {
         {
             (self.scripts, self.bytes) = (BTreeMap::new(), 0);
         }
-        self.bytes += program.text.len();
-        self.bytes -= self.scripts.insert(program.sha, program).map_or(0, |same| same.text.len());
+        self.bytes += script.text.len();
+        self.bytes -= self.scripts.insert(script.sha, script).map_or(0, |same| same.text.len());
     }
 
     /// Returns the function with this name, provided that the libraries are current and the lease
     /// is valid.
-    pub fn function(&self, name: &[u8], now: Now) -> Option<&Program> {
+    pub fn function(&self, name: &[u8], now: Now) -> Option<&Script> {
         self.libraries
             .function(name)
             .filter(|_| self.compiled == self.reported && LEASE.covers(self.leased_at, now))
@@ -148,7 +148,7 @@ impl CatalogCache {
 
     /// Returns the script or function that the first argument of a call names, if it is cached.
     #[inline]
-    pub fn program(&self, callee: Callee, name: &[u8], now: Now) -> Option<&Program> {
+    pub fn find(&self, callee: Callee, name: &[u8], now: Now) -> Option<&Script> {
         match callee {
             Callee::Source => self.script(Sha::of(name)),
             Callee::Digest => self.script(Sha::parse(name)?),
@@ -184,7 +184,7 @@ mod tests {
         let tickets = [(); 3].map(|()| cache.begin_request(now));
         cache.on_response(tickets[0], &reply(0));
         let (sha, flags) = (Sha::of(b""), ScriptFlags::default());
-        cache.insert_script(Program { sha, text: [].into(), function: None, flags }, None);
+        cache.insert_script(Script { sha, text: [].into(), function: None, flags }, None);
         cache.observe(0);
         assert_eq!(cache.age(now), 0);
 

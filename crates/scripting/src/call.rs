@@ -6,22 +6,24 @@
 //! ```
 //!
 //! The numbers are sizes in bytes. `kind` is script, function or plain command. `time` and the
-//! random `seed` stay the same if the call is rerun. `keys` in the header counts the declared keys.
+//! random `seed` stay the same if the call is rerun. A command has its opcode in place of a
+//! function's name. `keys` in the header counts the declared keys.
 //! `port` is not a TCP port number: it encodes whether the call came through the port for Redis
 //! Cluster clients, and for which slot.
 
-use crate::program::Program;
+use crate::script::Script;
 use quorate_acl::denials::DenialReason;
 use quorate_base::ids::{PartitionId, Slot, TableIndex};
-use quorate_batch::{Args, Batch, Op, OpHead};
+use quorate_batch::{Args, Batch, Op, OpCode, OpHead};
 use quorate_commands::CommandResult;
 use quorate_commands::argv::Argv;
 use quorate_commands::cluster_mode::Reach;
 use quorate_commands::plan::RoutingContext;
 use quorate_commands::scripts::{CALL, Callee, READ_ONLY_CALL};
-use quorate_commands::spec::{READONLY, Spec};
+use quorate_commands::spec::{self, Data, READONLY, Spec};
 use quorate_lua::{ScriptFlags, Sha};
 use quorate_store::tables::Access;
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -43,8 +45,8 @@ pub enum CallKind {
     Script,
     /// A library function, as in `FCALL`.
     Function,
-    /// An ordinary command in a transaction that also contains scripts. The call's arguments are
-    /// the command name and its arguments.
+    /// An ordinary command in a transaction. The call's arguments are the command name and its
+    /// arguments.
     Command,
 }
 
@@ -115,7 +117,17 @@ impl ScriptCall {
         (call.keys <= ScriptCall::arguments(op).len()).then_some(call)
     }
 
-    /// Returns the function name, which is empty unless the call is to a function.
+    /// Returns the command of a call of kind [`CallKind::Command`], as an operation without a
+    /// partition or a hash.
+    pub fn command<'a>(op: &Op<'a>) -> Option<(&'static Spec, &'static Data, Op<'a>)> {
+        ScriptCall::read(op).filter(|call| call.kind == CallKind::Command)?;
+        let code = OpCode(u16::from_le_bytes(op.args.get(1).try_into().ok()?));
+        let (spec, data) = spec::by_code(code)?;
+        let args = ScriptCall::arguments(op).tail(1);
+        Some((spec, data, Op { head: OpHead { code, ..op.head }, args }))
+    }
+
+    /// Returns the function name of a call to a function.
     pub fn function<'a>(op: &Op<'a>) -> &'a [u8] {
         op.args.get(1)
     }
@@ -160,11 +172,14 @@ impl ScriptCall {
     }
 }
 
+/// The sources of scripts and libraries, by digest.
+pub type Sources = BTreeMap<Sha, Arc<[u8]>>;
+
 /// An ordered list of calls, with the sources of their scripts.
 #[derive(Clone, Debug, Default)]
 pub struct CallList {
-    ops: Batch,
-    texts: Vec<Arc<[u8]>>,
+    pub(super) ops: Batch,
+    pub(super) sources: Sources,
     /// The ACL rules attached to each appended call.
     restrictions: Arc<[u8]>,
     /// The flags added to each appended call.
@@ -173,6 +188,13 @@ pub struct CallList {
 }
 
 impl CallList {
+    /// Returns the list of these calls. `sources` may have further scripts.
+    pub fn of(ops: Batch, sources: &Sources) -> CallList {
+        let digests = ops.iter().filter_map(|op| Some(ScriptCall::read(&op)?.sha));
+        let sources = digests.filter_map(|sha| Some((sha, sources.get(&sha)?.clone()))).collect();
+        CallList { ops, sources, ..CallList::default() }
+    }
+
     /// Sets the ACL rules for calls that are appended from now on.
     pub fn restrict(&mut self, restrictions: Arc<[u8]>) {
         self.restrictions = restrictions;
@@ -203,7 +225,7 @@ impl CallList {
         self.flags.0 = if is_set { self.flags.0 | flag.0 } else { self.flags.0 & !flag.0 };
     }
 
-    /// Appends a client's call to `program`. `micros` is the call's time, and `seed` is its random
+    /// Appends a client's call to `script`. `micros` is the call's time, and `seed` is its random
     /// seed.
     ///
     /// # Errors
@@ -213,12 +235,12 @@ impl CallList {
         &mut self,
         (spec, callee): (&Spec, Callee),
         argv: Argv<'_>,
-        program: &Program,
+        script: &Script,
         place: &RoutingContext<'_>,
         (micros, seed): (u64, u64),
     ) -> CommandResult {
         let keys = callee.keys(argv.get(2), argv.len() - 3)?;
-        let mut flags = ScriptFlags(program.flags.0 | self.flags.0);
+        let mut flags = ScriptFlags(script.flags.0 | self.flags.0);
         if spec.flags & READONLY != 0 {
             if flags.has(ScriptFlags::DECLARED) && !flags.has(ScriptFlags::NO_WRITES) {
                 return Err(
@@ -227,7 +249,7 @@ impl CallList {
             }
             flags.0 |= ScriptFlags::NO_WRITES.0;
         }
-        let (kind, function) = match &program.function {
+        let (kind, function) = match &script.function {
             Some(name) => (CallKind::Function, &name[..]),
             None => (CallKind::Script, &[][..]),
         };
@@ -235,16 +257,16 @@ impl CallList {
             true => Port::Cluster(Reach::of(spec, argv, place).slot()),
             false => Port::Client,
         };
-        let call = ScriptCall { kind, sha: program.sha, flags, keys, micros, seed, port };
+        let call = ScriptCall { kind, sha: script.sha, flags, keys, micros, seed, port };
         self.append(&call, function, argv.tail(3), place);
-        self.texts.push(program.text.clone());
+        self.sources.entry(script.sha).or_insert_with(|| script.text.clone());
         Ok(())
     }
 
-    /// Appends an ordinary command, for a transaction that also contains scripts.
+    /// Appends a data command of a transaction.
     pub fn push_command(
         &mut self,
-        spec: &Spec,
+        (spec, data): (&Spec, &Data),
         argv: Argv<'_>,
         place: &RoutingContext<'_>,
         seed: u64,
@@ -253,23 +275,7 @@ impl CallList {
         let flags = if reads { ScriptFlags::NO_WRITES } else { ScriptFlags::default() };
         let (kind, sha, port) = (CallKind::Command, Sha([0; 20]), Port::Client);
         let call = ScriptCall { kind, sha, flags, keys: 0, micros: 0, seed, port };
-        self.append(&call, b"", argv, place);
-        self.texts.push(Arc::default());
-    }
-
-    /// Appends an ordinary operation that a client has pipelined between calls. It can run with
-    /// them in place, but not under their locks.
-    pub fn push_op(&mut self, head: OpHead, args: Argv<'_>) {
-        self.ops.push(head, args.from(0));
-        self.texts.push(Arc::default());
-    }
-
-    /// Returns the start of `range` up to the first change from calls to ordinary operations, or
-    /// back.
-    pub fn same_kind(&self, range: Range<usize>) -> Range<usize> {
-        let kind = |index| is_call(self.ops.head(index));
-        let end = range.clone().find(|index| kind(*index) != kind(range.start));
-        range.start..end.unwrap_or(range.end)
+        self.append(&call, &data.code.0.to_le_bytes(), argv, place);
     }
 
     fn append(
@@ -298,8 +304,13 @@ impl CallList {
 
     /// Appends a range of calls from another list.
     pub fn extend(&mut self, other: &CallList, calls: Range<usize>) {
-        self.texts.extend_from_slice(&other.texts[calls.clone()]);
-        calls.for_each(|index| self.ops.push_op(&other.ops.op(index)));
+        for op in calls.map(|index| other.ops.op(index)) {
+            let sha = ScriptCall::read(&op).map(|call| call.sha);
+            if let Some((sha, text)) = sha.and_then(|sha| other.sources.get_key_value(&sha)) {
+                self.sources.entry(*sha).or_insert_with(|| text.clone());
+            }
+            self.ops.push_op(&op);
+        }
     }
 
     /// Returns the calls as operations, without their sources.
@@ -308,20 +319,15 @@ impl CallList {
     }
 
     /// Appends a call and its source to `batch`, for a Bucket that has not compiled the script.
-    pub fn push_with_source(op: &Op<'_>, text: &[u8], batch: &mut Batch) {
+    pub(super) fn push_with_source(op: &Op<'_>, text: &[u8], batch: &mut Batch) {
         let prefix = [op.args.get(0), op.args.get(1), text, ScriptCall::restrictions(op)];
         batch.push(op.head, prefix.into_iter().chain(ScriptCall::arguments(op).iter()));
     }
 
     /// Returns the source of the call at `index`.
     pub fn text(&self, index: usize) -> &[u8] {
-        &self.texts[index]
-    }
-
-    /// Removes all calls, retaining the buffers' capacity.
-    pub fn clear(&mut self) {
-        self.ops.clear();
-        self.texts.clear();
+        let call = ScriptCall::read(&self.ops.op(index));
+        call.and_then(|call| self.sources.get(&call.sha)).map_or(&[], |text| text)
     }
 }
 
@@ -338,40 +344,23 @@ const COMMAND_NOTICE: u8 = u8::MAX - 1;
 /// The tag byte of [`Notice::Audited`].
 const AUDITED_NOTICE: u8 = u8::MAX - 2;
 
-/// The tag bytes of results that are not a plain reply. No RESP reply starts with one of them.
+/// The tag bytes of the answers that are not a plain reply. No RESP reply starts with one of them.
+///
+/// `NEEDS_LOCKS` means that the program has had no effect, and must run as a transaction.
+/// `NEEDS_TEXT` means that it has not run, and must be resent with the sources of its scripts.
 pub(super) const NEEDS_LOCKS: u8 = 1;
 pub(super) const NEEDS_TEXT: u8 = 2;
 const HAS_NOTICES: u8 = 3;
 pub(super) const EXECUTED: u8 = 4;
 pub(super) const WATCH_FAILED: u8 = 5;
 
-/// The result of a call.
-#[derive(Debug)]
-pub enum CallResult<'a> {
-    /// The call took effect or was rejected. Holds its reply and its deferred side effects.
-    Reply(&'a [u8], Notices<'a>),
-    /// The call had no effect, because it could not complete in place. It must be retried in a
-    /// transaction, under locks.
-    NeedsLocks,
-    /// The call did not run, because the Bucket does not have the script's source. It must be
-    /// resent with the source.
-    NeedsText,
-}
-
-impl CallResult<'_> {
-    /// Decodes a result.
-    pub fn read(answer: &[u8]) -> CallResult<'_> {
-        match answer {
-            [NEEDS_LOCKS] => CallResult::NeedsLocks,
-            [NEEDS_TEXT] => CallResult::NeedsText,
-            [HAS_NOTICES, rest @ ..] => {
-                let (notices, reply) = split_length_prefixed(rest)
-                    .unwrap_or((b"", b"-ERR malformed script result\r\n"));
-                CallResult::Reply(reply, Notices(notices))
-            }
-            reply => CallResult::Reply(reply, Notices(b"")),
-        }
-    }
+/// Splits the answer to a call into its reply and its encoded [`Notices`].
+#[inline]
+pub(super) fn split_answer(answer: &[u8]) -> (&[u8], &[u8]) {
+    let [HAS_NOTICES, rest @ ..] = answer else { return (answer, b"") };
+    let (notices, reply) =
+        split_length_prefixed(rest).unwrap_or((b"", b"-ERR malformed script result\r\n"));
+    (reply, notices)
 }
 
 /// A side effect of a script outside the keyspace. It is deferred until the call commits, so that
@@ -447,7 +436,7 @@ impl Notice<'_> {
 /// An iterator over a call's encoded notices, the side effects to perform after it commits, in
 /// order.
 #[derive(Debug)]
-pub struct Notices<'a>(&'a [u8]);
+pub struct Notices<'a>(pub &'a [u8]);
 
 impl<'a> Iterator for Notices<'a> {
     type Item = Notice<'a>;

@@ -1,4 +1,5 @@
-//! Atomic execution of Lua scripts over keys on any node.
+//! Atomic execution of *programs*, which are Lua scripts and `MULTI` transactions, over keys on any
+//! node.
 //!
 //! A Redis script is atomic, and may use keys that it does not declare. In a cluster, the keys
 //! can be on several nodes and only become known while the script runs.
@@ -45,12 +46,12 @@
 //! | Module | Purpose |
 //! | --- | --- |
 //! | [`call`] | Encoding of calls and their results. |
-//! | [`route`] | The choice between the two paths. |
+//! | [`transaction`] | A `MULTI` as a list of calls. |
+//! | [`route`], [`schedule`] | The choice between the paths, and the order within a pipeline. |
 //! | `in_place` | Execution inside a Bucket. |
-//! | [`transaction`] | The same for a `MULTI` that calls scripts. |
 //! | [`job`], `locked_keys` | Execution under locks, and the locked keys. |
 //! | [`batching`], [`undeclared_keys`] | Group commit and key prediction. |
-//! | `evaluator`, [`program`] | A thread's Lua interpreter, and the code that it runs. |
+//! | `evaluator`, [`script`] | A thread's Lua interpreter, and the code that it runs. |
 //! | `host` | The implementation of `redis.call`. |
 //! | [`tally`] | The counts of the commands that a run has called. |
 //! | [`cache`], [`libraries`] | Cached scripts and function libraries. |
@@ -68,8 +69,9 @@ mod in_place;
 pub mod job;
 pub mod libraries;
 mod locked_keys;
-pub mod program;
 pub mod route;
+pub mod schedule;
+pub mod script;
 pub mod tally;
 pub mod transaction;
 pub mod undeclared_keys;

@@ -1,7 +1,7 @@
 //! Function libraries, and the `FUNCTION` subcommands that modify and describe them.
 
 use super::Evaluator;
-use crate::program::Program;
+use crate::script::Script;
 use quorate_commands::argv::Argv;
 use quorate_commands::dump;
 use quorate_commands::reply::Reply;
@@ -33,7 +33,7 @@ pub struct Library {
 pub struct Libraries {
     libraries: BTreeMap<Vec<u8>, Library>,
     /// The functions, by lower-case name.
-    functions: BTreeMap<Vec<u8>, Program>,
+    functions: BTreeMap<Vec<u8>, Script>,
     bytes: usize,
 }
 
@@ -133,9 +133,9 @@ impl Libraries {
             }
             for function in &library.info.functions {
                 let (sha, text, name) = (library.sha, library.text.clone(), &function.name);
-                let program =
-                    Program { sha, text, function: Some(name.clone()), flags: function.flags };
-                if all.functions.insert(name.to_ascii_lowercase(), program).is_some() {
+                let script =
+                    Script { sha, text, function: Some(name.clone()), flags: function.flags };
+                if all.functions.insert(name.to_ascii_lowercase(), script).is_some() {
                     return Err([b"ERR Function ", &name[..], b" already exists"].concat());
                 }
             }
@@ -180,7 +180,7 @@ impl Libraries {
     }
 
     /// Looks up a function by name, ignoring case.
-    pub fn function(&self, name: &[u8]) -> Option<&Program> {
+    pub fn function(&self, name: &[u8]) -> Option<&Script> {
         self.functions.get(name).or_else(|| self.functions.get(&name.to_ascii_lowercase()))
     }
 

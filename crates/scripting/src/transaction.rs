@@ -1,171 +1,320 @@
-//! A `MULTI` that calls scripts, as one operation for a leader that has all its keys.
+//! A `MULTI` as a program: its plan, its form as one operation, and its answer.
 //!
-//! The leader runs all *calls* (scripts and plain commands) of the `MULTI` as if they were one
-//! script. They therefore commit or are undone together, and need no locks. If the leader cannot
-//! complete them, the `MULTI` is retried under locks.
+//! `EXEC` [compiles](compile) the queue into *calls* (data commands and scripts), which commit
+//! together, and [`Step`]s, which say where each element of the reply comes from. For example,
+//! `MULTI; SET a 1; PUBLISH c m; EXEC` has one call, and runs `PUBLISH` after the commit.
 //!
-//! The operation has the opcode of a script call, but its first argument is empty. Each watched key
-//! adds two arguments:
+//! The calls travel to a leader as one operation. It has the opcode of a script call, but its first
+//! argument is a single byte, which is 1 if all calls name their keys. Each watched key adds two
+//! arguments:
 //!
 //! ```text
-//! arguments: | empty | the encoded calls | table (1 byte), version (8 bytes) | watched key | ..
+//! arguments: | 0 or 1 | the encoded calls | table, 1 | partition, 4 | version, 8 | watched key | ..
 //! ```
+//!
+//! However the calls run, their *answer* has the same form: a tag, and each call's reply with its
+//! length. [`elements`] combines it with the steps.
 
 use super::call::{
-    CallList, CallResult, EXECUTED, NEEDS_TEXT, ScriptCall, WATCH_FAILED, push_length_prefixed,
+    CallList, EXECUTED, ScriptCall, Sources, WATCH_FAILED, push_length_prefixed, split_answer,
     split_length_prefixed,
 };
 use super::job::Job;
-use super::tally::CommandTally;
-use super::{Evaluator, RetryReason, RunContext};
-use crate::evaluator::CallOutcome;
-use quorate_base::ids::{PartitionId, TableIndex, TableSet};
+use crate::script::Script;
+use quorate_base::ids::{PartitionId, TableIndex};
 use quorate_batch::encoded_ops::EncodedOps;
-use quorate_batch::source::KeySource;
-use quorate_batch::{Batch, Op, OpHead, OpResult, Replies};
-use quorate_commands::Redis;
-use quorate_commands::scripts::{CALL, READ_ONLY_CALL};
-use quorate_partition::bucket::InPlace;
+use quorate_batch::machine::{Scope, StateMachine};
+use quorate_batch::{Batch, Op, OpHead, Replies};
+use quorate_commands::argv::{Argv, ArgvBuf};
+use quorate_commands::client::Client;
+use quorate_commands::commit_plan::{CommitPlan, ReplyLayouts};
+use quorate_commands::plan::RoutingContext;
+use quorate_commands::reply::Reply;
+use quorate_commands::scripts::{CALL, READ_ONLY_CALL, ScriptCommand};
+use quorate_commands::spec::{Run, Spec};
+use quorate_commands::stats::NodeStats;
+use quorate_commands::transaction::{Queue, Queued};
+use quorate_commands::{CommandResult, Redis};
 use quorate_store::tables::Access;
-use quorate_txn::protocol::Watched;
-use std::collections::BTreeSet;
+use quorate_txn::protocol::{TxnRequest, Watched};
 
-/// The size in bytes above which a transaction runs under locks. A request is copied several times
-/// on its way.
-const REQUEST_BYTES_MAX: usize = 4 << 20;
+/// The reply to an `EXEC` whose outcome is unknown.
+pub const UNKNOWN: &[u8] =
+    b"-UNKNOWN a node was lost during the transaction: it was applied in full or not at all\r\n";
 
-/// Returns the request that runs a transaction in `table` on the leader of `partition`. It includes
-/// each script's source once if `with_text` is set. Returns `None` if the request would be too
-/// large.
-pub fn request(
-    (partition, table): (PartitionId, TableIndex),
-    calls: &CallList,
-    watched: &[(PartitionId, Watched)],
-    with_text: bool,
-) -> Option<Batch> {
-    let (mut inner, mut encoded, mut batch) = (Batch::new(), Vec::new(), Batch::new());
-    let (mut sent, mut bytes) = (BTreeSet::new(), calls.ops().bytes());
-    for (index, op) in calls.ops().iter().enumerate() {
-        let needs_text =
-            with_text && ScriptCall::read(&op).is_some_and(|call| sent.insert(call.sha));
-        let text = if needs_text { calls.text(index) } else { b"" };
-        bytes += text.len();
-        if bytes > REQUEST_BYTES_MAX {
-            return None;
-        }
-        CallList::push_with_source(&op, text, &mut inner);
-    }
-    inner.encode(&mut encoded);
-    batch.push_arg(b"");
-    batch.push_arg(&encoded);
-    for (_, Watched { table, key, version }) in watched {
-        batch.push_arg(&[&[u8::from(*table)][..], &version.to_le_bytes()].concat());
-        batch.push_arg(key);
-    }
-    let code = if Job::access(calls) == Access::Write { CALL } else { READ_ONLY_CALL };
-    batch.push(OpHead { table, ..OpHead::without_keys(code, partition) }, []);
-    Some(batch)
-}
-
-/// The result of a [`request`].
+/// The atomic part of a `MULTI`.
 #[derive(Debug)]
-pub enum TransactionResult {
-    /// The transaction has committed, with one answer for each call.
-    Executed(Replies),
-    /// A watched key has changed.
-    WatchFailed,
-    /// The leader was lost, and may have committed the transaction.
-    Unknown,
-    /// Nothing has run, because the leader lacks the source of a script.
-    NeedsText,
-    /// The transaction has had no effect, and must run under locks.
-    NeedsLocks,
+pub struct Transaction {
+    /// The data commands and script calls, in order.
+    pub calls: CallList,
+    /// The keys that must be unchanged, each with the partition that checks it.
+    pub watched: Vec<(PartitionId, Watched)>,
 }
 
-impl TransactionResult {
-    /// Decodes the replies to a [`request`] with `count` calls.
-    pub fn read(replies: &Replies, count: usize) -> TransactionResult {
-        match replies.result(0) {
-            OpResult::Answered([EXECUTED, encoded @ ..]) => {
-                let (mut answers, mut rest) = (Replies::with_capacity(count), encoded);
-                while let Some((answer, after)) = split_length_prefixed(rest) {
-                    answers.push(answer);
-                    rest = after;
-                }
-                match answers.len() == count {
-                    true => TransactionResult::Executed(answers),
-                    false => TransactionResult::Unknown,
-                }
-            }
-            OpResult::Answered([WATCH_FAILED]) => TransactionResult::WatchFailed,
-            OpResult::Answered([NEEDS_TEXT]) => TransactionResult::NeedsText,
-            OpResult::Answered(error) if error.starts_with(b"-UNKNOWN") => {
-                TransactionResult::Unknown
-            }
-            _ => TransactionResult::NeedsLocks,
+/// The source of a queued command's reply.
+#[derive(Debug)]
+pub enum Step {
+    /// The encoded reply is already known.
+    Known(Vec<u8>),
+    /// The reply is that of the next call.
+    Call,
+    /// The Session runs the command after the commit.
+    Later(&'static Spec, ArgvBuf),
+}
+
+/// The result of looking up a queued command in the catalog: the script to call, or the command's
+/// encoded reply.
+pub type Lookup = Result<Script, Vec<u8>>;
+
+/// Returns whether a command in a queue with scripts needs a [`Lookup`]. `SCRIPT LOAD` does,
+/// because a later call may use its script.
+pub fn needs_lookup(spec: &Spec) -> bool {
+    matches!(spec.run, Run::Script(ScriptCommand::Call(_) | ScriptCommand::Load))
+}
+
+/// Appends a queue's calls to `calls`, and returns the steps of its reply.
+///
+/// `lookups` has one element for each command that [needs one](needs_lookup), or none if the queue
+/// calls no script. `chance` returns the time and the random seed of the next call.
+///
+/// # Errors
+/// Returns the reply to `EXEC` if it must run none of the commands. `calls` is then empty.
+pub fn compile(
+    queue: Queue,
+    lookups: Vec<Lookup>,
+    (client, stats, place): (&Client, &NodeStats, &RoutingContext<'_>),
+    chance: &dyn Fn() -> (u64, u64),
+    calls: &mut CallList,
+) -> CommandResult<Vec<Step>> {
+    let (mut steps, mut lookups) = (Vec::with_capacity(queue.count()), lookups.into_iter());
+    let known = |result: CommandResult| {
+        let mut reply = Vec::new();
+        match result {
+            Ok(()) => Reply::new(&mut reply, false).ok(),
+            Err(error) => Reply::new(&mut reply, false).error(&error),
         }
+        Step::Known(reply)
+    };
+    let classified = queue.classify(client, stats, place, |queued, spec, args, place| {
+        let lookup = needs_lookup(spec).then(|| lookups.next()).flatten();
+        steps.push(match (queued, lookup, spec.data(), spec.callee()) {
+            (_, Some(Err(reply)), ..) => Step::Known(reply),
+            (Queued::Call, Some(Ok(script)), _, Some(callee)) => calls
+                .push((spec, callee), args.argv(), &script, place, chance())
+                .map_or_else(|error| known(Err(error)), |()| Step::Call),
+            (Queued::Data, _, Some(data), _) => {
+                calls.push_command((spec, &data), args.argv(), place, chance().1);
+                Step::Call
+            }
+            (Queued::Answered(result), ..) => known(result),
+            (Queued::Later, ..) => Step::Later(spec, args),
+            (Queued::Call | Queued::Data, ..) => {
+                unreachable!("each call has a lookup or an opcode")
+            }
+        });
+    });
+    classified.map(|()| steps).inspect_err(|_| calls.ops.clear())
+}
+
+/// The way in which the commit protocol runs a transaction whose calls name their keys.
+#[derive(Debug)]
+pub enum Commit {
+    /// The Coordinator runs the request. [`write_merged`] then builds the answer.
+    Request(TxnRequest, ReplyLayouts),
+    /// The answer is known without asking any partition.
+    Answered(Vec<u8>),
+}
+
+impl Transaction {
+    /// Returns whether the keys of all calls are known before they run. That is not so for a
+    /// script, or for a command that reads a whole table.
+    pub fn names_keys(&self) -> bool {
+        self.calls.ops().iter().all(|call| {
+            ScriptCall::command(&call)
+                .is_some_and(|(spec, ..)| spec.scope() != Scope::PartitionRead)
+        })
+    }
+
+    /// Plans a transaction that [names its keys](Self::names_keys) for the current partitions.
+    pub fn plan(&self, place: &RoutingContext<'_>) -> Commit {
+        // The children of a split or merge do not know the versions of watched keys.
+        if self.watched.iter().any(|(id, _)| place.slot_map.is_replaced(*id)) {
+            return Commit::Answered(vec![WATCH_FAILED]);
+        }
+        let (mut plan, mut args) = (CommitPlan::default(), ArgvBuf::default());
+        for call in self.calls.ops().iter() {
+            let Some((spec, data, _)) = ScriptCall::command(&call) else {
+                unreachable!("a transaction that names its keys has only commands")
+            };
+            let place = RoutingContext { table: call.head.table, resp3: call.head.resp3, ..*place };
+            plan.push(spec, data, argv_of(&call, &mut args), &place);
+        }
+        let mut answer = Vec::new();
+        match plan.finish(&self.watched, place.slot_map) {
+            Ok((work, layouts)) if !work.parts.is_empty() => return Commit::Request(work, layouts),
+            Ok((_, layouts)) => write_merged(&layouts, &[], &mut answer),
+            Err(error) => Reply::new(&mut answer, false).error(&error),
+        }
+        Commit::Answered(answer)
+    }
+
+    /// Passes the transaction's operation to `push`.
+    pub(super) fn encode(
+        &self,
+        partition: PartitionId,
+        push: impl FnOnce(OpHead, &mut dyn Iterator<Item = &[u8]>),
+    ) {
+        let mut calls = Vec::new();
+        self.calls.ops().encode(&mut calls);
+        let versions = self.watched.iter().map(|(id, Watched { table, version, .. })| {
+            [&[u8::from(*table)][..], &id.0.to_le_bytes(), &version.to_le_bytes()].concat()
+        });
+        let versions: Vec<Vec<u8>> = versions.collect();
+        let watched = versions.iter().zip(&self.watched);
+        let code = if Job::access(&self.calls) == Access::Write { CALL } else { READ_ONLY_CALL };
+        let table = self.calls.ops().heads().next().map(|head| head.table).unwrap_or_default();
+        push(
+            OpHead { table, ..OpHead::without_keys(code, partition) },
+            &mut [&[u8::from(self.names_keys())][..], &calls]
+                .into_iter()
+                .chain(watched.flat_map(|(version, (_, key))| [&version[..], &key.key])),
+        );
+    }
+
+    /// Decodes a transaction's operation. Returns `None` if it is malformed.
+    pub fn decode(op: &Op<'_>, sources: &Sources) -> Option<Transaction> {
+        let watched = (2..op.args.len()).step_by(2).map(|at| {
+            let (table, rest) = op.args.get(at).split_first()?;
+            let (partition, version) = rest.split_first_chunk()?;
+            let (table, key) = (TableIndex::new(*table)?, op.args.get(at + 1).to_vec());
+            let version = u64::from_le_bytes(version.try_into().ok()?);
+            Some((PartitionId(u32::from_le_bytes(*partition)), Watched { table, key, version }))
+        });
+        let watched = watched.collect::<Option<_>>()?;
+        Some(Transaction { calls: CallList::of(calls_of(op)?, sources), watched })
     }
 }
 
-/// Returns whether a call is the operation of a [`request`].
+/// Returns the request of a command call, which it builds in `buffer`.
+pub(super) fn argv_of<'a>(call: &Op<'_>, buffer: &'a mut ArgvBuf) -> Argv<'a> {
+    buffer.clear();
+    ScriptCall::arguments(call).iter().for_each(|arg| buffer.push(arg));
+    buffer.argv()
+}
+
+/// Returns whether a program is a transaction, rather than one script call.
 #[inline]
-pub(super) fn is_transaction(op: &Op<'_>) -> bool {
-    op.args.get(0).is_empty()
+pub fn is_transaction(program: &Op<'_>) -> bool {
+    program.args.get(0).len() == 1
 }
 
-/// Decodes the calls and the watched keys of a [`request`].
-fn decode(op: &Op<'_>) -> Option<(Batch, Vec<Watched>)> {
-    let calls = EncodedOps::read(op.args.get(1), 0)?.to_batch().ok()?;
-    let watched = (2..op.args.len()).step_by(2).map(|at| {
-        let (table, version) = op.args.get(at).split_first()?;
-        let (table, key) = (TableIndex::new(*table)?, op.args.get(at + 1).to_vec());
-        Some(Watched { table, key, version: u64::from_le_bytes(version.try_into().ok()?) })
+/// Returns whether a program is a transaction that [names its keys](Transaction::names_keys).
+#[inline]
+pub fn names_keys(program: &Op<'_>) -> bool {
+    program.args.get(0) == [1]
+}
+
+/// Decodes the calls of a transaction's operation.
+pub(super) fn calls_of(op: &Op<'_>) -> Option<Batch> {
+    EncodedOps::read(op.args.get(1), 0)?.to_batch().ok()
+}
+
+/// Visits the keys that a program names or declares, each with whether it may be written.
+pub fn visit_keys(program: &Op<'_>, visit: &mut dyn FnMut(TableIndex, &[u8], bool)) {
+    let mut visit_call = |call: Op<'_>| {
+        let writes = call.head.code == CALL;
+        match ScriptCall::command(&call) {
+            Some((.., op)) => Redis::keys(&op, &mut |table, key| visit(table, key, writes)),
+            None => ScriptCall::declared(&call).for_each(|key| visit(call.head.table, key, writes)),
+        }
+    };
+    match is_transaction(program) {
+        true => calls_of(program).unwrap_or_default().iter().for_each(visit_call),
+        false => visit_call(*program),
+    }
+}
+
+/// Appends the answer of a transaction whose calls have given these `answers`.
+pub fn write_executed(answers: &Replies, out: &mut Vec<u8>) {
+    out.push(EXECUTED);
+    (0..answers.len()).for_each(|index| push_length_prefixed(answers.get(index), out));
+}
+
+/// Appends the answer of a [`Commit::Request`], given the replies of its parts.
+pub fn write_merged(layouts: &ReplyLayouts, replies: &[Replies], out: &mut Vec<u8>) {
+    out.push(EXECUTED);
+    for (layout, resp3) in layouts {
+        let start = out.len() + size_of::<u32>();
+        out.resize(start, 0);
+        match layout {
+            Ok(layout) => layout.merge(replies, &mut Reply::new(out, *resp3)),
+            Err(error) => Reply::new(out, false).error(error),
+        }
+        let length = (out.len() - start) as u32;
+        out[start - size_of::<u32>()..start].copy_from_slice(&length.to_le_bytes());
+    }
+}
+
+/// Appends the answer of a transaction that has not run, because a watched key has changed.
+pub fn write_watch_failed(out: &mut Vec<u8>) {
+    out.push(WATCH_FAILED);
+}
+
+/// One element of the reply to `EXEC`.
+#[derive(Debug)]
+pub enum ReplyElement<'a> {
+    /// An encoded reply.
+    Reply(&'a [u8]),
+    /// A command that the Session must run now.
+    Later(&'static Spec, Argv<'a>),
+}
+
+/// Returns the elements of the reply to `EXEC`, and appends its scripts' notices to `notices`.
+///
+/// # Errors
+/// Returns the whole reply if the transaction has not committed, or its outcome is unknown.
+pub fn elements<'a>(
+    steps: &'a [Step],
+    answer: &'a [u8],
+    resp3: bool,
+    notices: &mut Vec<u8>,
+) -> Result<impl Iterator<Item = ReplyElement<'a>> + use<'a>, &'a [u8]> {
+    let mut rest = match answer {
+        [EXECUTED, answers @ ..] => answers,
+        [WATCH_FAILED] => return Err(if resp3 { b"_\r\n" } else { b"*-1\r\n" }),
+        [b'-', error @ ..] if !error.starts_with(b"UNKNOWN") => return Err(answer),
+        _ => return Err(UNKNOWN),
+    };
+    let answers = std::iter::from_fn(move || {
+        let answer;
+        (answer, rest) = split_length_prefixed(rest)?;
+        Some(split_answer(answer))
     });
-    Some((calls, watched.collect::<Option<_>>()?))
+    // The answer may come from a peer.
+    if answers.clone().count() != steps.iter().filter(|step| matches!(step, Step::Call)).count() {
+        return Err(UNKNOWN);
+    }
+    answers.clone().for_each(|(_, more)| notices.extend_from_slice(more));
+    let mut replies = answers.map(|(reply, _)| reply);
+    Ok(steps.iter().map(move |step| match step {
+        Step::Known(reply) => ReplyElement::Reply(reply),
+        Step::Call => ReplyElement::Reply(replies.next().unwrap_or_default()),
+        Step::Later(spec, args) => ReplyElement::Later(spec, args.argv()),
+    }))
 }
 
-impl Evaluator {
-    /// Runs the calls of a transaction, and appends the result to `replies`. As after
-    /// [`Evaluator::run`], the effects stay in the workspace. Returns the tables in which the calls
-    /// have started, which differ after a `SELECT`.
-    ///
-    /// Returns an error if the transaction must be retried, usually under locks. Only that path can
-    /// undo a single call that exceeds a limit, or abort all calls for lack of memory. It also
-    /// takes over if the replies are large or the time runs out.
-    #[inline(never)]
-    pub(super) fn run_transaction(
-        &mut self,
-        op: &Op<'_>,
-        site: &mut InPlace<'_, Redis>,
-        context: &mut dyn RunContext,
-        replies: &mut Replies,
-    ) -> Result<TableSet, RetryReason> {
-        let has_memory = site.memory_refusal(op.head.table).is_none();
-        let (calls, watched) = decode(op).filter(|_| has_memory).ok_or(RetryReason::MissingKeys)?;
-        for key in &watched {
-            if !site.is_unchanged(key).ok_or(RetryReason::MissingKeys)? {
-                self.buffers.tally.clear();
-                replies.bytes.push(WATCH_FAILED);
-                return Ok(TableSet::default());
-            }
-        }
-        let (mut tally, mut answer) = (CommandTally::default(), Vec::new());
-        replies.bytes.push(EXECUTED);
-        for call in calls.iter() {
-            answer.clear();
-            let outcome = self.run(&call, ScriptCall::text(&call), site, context, &mut answer)?;
-            let lacks_memory = matches!(CallResult::read(&answer), CallResult::Reply(reply, _) if reply.starts_with(b"-OOM"));
-            if outcome == CallOutcome::Refused
-                || lacks_memory
-                || replies.bytes.len() + answer.len() > site.reply_bytes_max()
-                || context.is_late(false)
-            {
-                return Err(RetryReason::TimedOut);
-            }
-            push_length_prefixed(&answer, &mut replies.bytes);
-            self.buffers.tally.iter().for_each(|(spec, counts)| tally.add(spec, counts));
-        }
-        self.buffers.tally = tally;
-        Ok(calls.heads().map(|head| head.table).collect())
+/// Appends the reply to an `EXEC` that has no step after its commit. A failed `WATCH` gives the nil
+/// of RESP2.
+pub fn write_reply(steps: &[Step], answer: &[u8], notices: &mut Vec<u8>, out: &mut Vec<u8>) {
+    let all = match elements(steps, answer, false, notices) {
+        Ok(all) => all,
+        Err(reply) => return out.extend_from_slice(reply),
+    };
+    Reply::new(out, false).array(steps.len());
+    for element in all {
+        let ReplyElement::Reply(reply) = element else {
+            unreachable!("a transaction with a later step runs alone")
+        };
+        out.extend_from_slice(reply);
     }
 }

@@ -1,4 +1,4 @@
-//! Script batches, which run in the worker thread's Lua evaluator instead of a partition.
+//! Batches with programs, which run in the worker thread's Lua evaluator instead of a partition.
 
 use super::Bucket;
 use crate::actors::time_slice::TimeSlice;
@@ -11,7 +11,7 @@ use quorate_scripting::tally::CommandTally;
 use tokio::time::Instant;
 
 impl Bucket {
-    /// Executes a batch. One with script calls runs in this thread's Lua evaluator. A kill request
+    /// Executes a batch. One with programs runs in this thread's Lua evaluator. A kill request
     /// stops this node's long-running scripts, a revocation ends the leases of its script caches,
     /// and anything else goes to the core.
     #[inline]

@@ -7,7 +7,6 @@
 use super::audit::{NOT_RECORDED, NOT_STARTED};
 use super::next::Barrier;
 use super::outcome::write_result;
-use super::retry::may_plan_again;
 use super::{Session, catalog, cluster_mode, killed, place};
 use quorate_batch::refusal::Refusal;
 use quorate_commands::argv::Argv;
@@ -43,7 +42,8 @@ impl Session {
         }
         // A transaction without keys has not started while its `PUBLISH` waits.
         if matches!(barrier, Barrier::Plan(Plan::PubSub(_), _))
-            || matches!(&barrier, Barrier::Exec(work, _) if work.parts.is_empty())
+            || matches!(&barrier, Barrier::Exec(_, queue)
+                if queue.commands().all(|(spec, _)| spec.data().is_none()))
         {
             self.catch_up().await?;
         }
@@ -67,8 +67,10 @@ impl Session {
                 self.update_info();
             }
             Barrier::Scan(scan) => pages = Box::pin(self.scan_in_pages(scan, out)).await?,
-            Barrier::Exec(work, plan) => self.exec(work, plan, out).await?,
-            Barrier::ScriptedExec(queue) => Box::pin(self.exec_scripted(queue, out)).await?,
+            Barrier::Exec(spec, queue) => Box::pin(self.exec(spec, queue, out)).await?,
+            Barrier::Call(spec, callee, args) => {
+                Box::pin(self.call((spec, callee), args.argv(), out)).await?
+            }
             Barrier::Ping(spec, args) => {
                 Box::pin(self.sync_invalidations()).await?;
                 self.serve_later(spec, args.argv(), out).await?;
@@ -87,6 +89,9 @@ impl Session {
             tokio::task::yield_now().await;
         }
         self.note_last(begun);
+        if self.state.reads.writing {
+            Box::pin(self.end_writes()).await?;
+        }
         Ok(())
     }
 
@@ -103,7 +108,7 @@ impl Session {
             let has_parts = matches!(plan, Plan::MultiPartition { .. } | Plan::FanOut { .. });
             self.execute_once(plan, argv, out).await?;
             let Some(spec) =
-                (has_parts && is_replaced(&out[start..]) && may_plan_again(begun, &self.worker))
+                (has_parts && is_replaced(&out[start..]) && self.worker.may_plan_again(begun))
                     .then(|| spec::find(argv))
                     .flatten()
             else {

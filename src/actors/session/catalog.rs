@@ -19,7 +19,7 @@ use quorate_commands::scripts::{Callee, KILL, REVOKE, ScriptCommand};
 use quorate_lua::Sha;
 use quorate_scripting::cache::LEASE;
 use quorate_scripting::libraries::{LIBRARIES_BYTES_MAX, Libraries, Library, LibraryChange};
-use quorate_scripting::program::Program;
+use quorate_scripting::script::Script;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -87,7 +87,7 @@ async fn query_for_client(
 }
 
 /// Returns whether the script cache's lease has expired, in which case the call must wait for
-/// [`renew`]. Returns false if the catalog is not responding. Also starts a background renewal once
+/// [`renew_if_expired`]. Returns false if the catalog is not responding. Also starts a background renewal once
 /// half of the lease has elapsed.
 pub(super) fn lease_expired(worker: &Rc<WorkerState>, now: Now) -> bool {
     worker.scripts.observe_revocations();
@@ -115,21 +115,27 @@ fn is_unresponsive(worker: &WorkerState, now: Now) -> bool {
     })
 }
 
-/// Renews the script cache's lease with a catalog request, which checks that the cached entries are
-/// still valid. Gives up silently after `REQUEST_TIMEOUT`.
-pub(super) async fn renew(worker: &Rc<WorkerState>, budget: &mut RetryBudget) {
-    let _ =
-        timeout(REQUEST_TIMEOUT, query_catalog(worker, budget, CatalogQuery::Exists(b""))).await;
+/// Renews an expired lease of the script cache with a catalog request, which checks that the cached
+/// entries are still valid. Gives up silently after `REQUEST_TIMEOUT`.
+pub(super) async fn renew_if_expired(worker: &Rc<WorkerState>, budget: &mut RetryBudget) {
+    if lease_expired(worker, (worker.setup.clock)()) {
+        let query = query_catalog(worker, budget, CatalogQuery::Exists(b""));
+        let _ = timeout(REQUEST_TIMEOUT, query).await;
+    }
 }
 
-/// Resolves the script or function of a call after a cache miss.
-pub(super) async fn find(
+/// Returns the script or function of a call, from the cache or else from the catalog.
+pub(super) async fn look_up(
     worker: &Rc<WorkerState>,
     budget: &mut RetryBudget,
     callee: Callee,
     argv: Argv<'_>,
-) -> Result<Program, Refused> {
+) -> Result<Script, Refused> {
     let name = argv.get(1);
+    worker.scripts.observe_revocations();
+    if let Some(script) = worker.scripts.cache.borrow().find(callee, name, (worker.setup.clock)()) {
+        return Ok(script.clone());
+    }
     if callee == Callee::Function {
         let (libraries, _) = libraries(worker, budget).await?;
         return Ok(libraries.function(name).ok_or("ERR Function not found")?.clone());
@@ -139,7 +145,7 @@ pub(super) async fn find(
         return Err(NO_SCRIPT.into());
     }
     callee.keys(argv.get(2), argv.len() - 3)?;
-    let (program, answer) = if callee == Callee::Digest {
+    let (script, answer) = if callee == Callee::Digest {
         let answer =
             query_catalog(worker, budget, CatalogQuery::Source(Sha::parse(name).ok_or(NO_SCRIPT)?))
                 .await?;
@@ -147,38 +153,29 @@ pub(super) async fn find(
     } else if is_unresponsive(worker, (worker.setup.clock)()) {
         (compile(worker, name, LOAD_MAX)?, None)
     } else {
-        let program = compile(worker, name, LOAD_MAX)?;
+        let script = compile(worker, name, LOAD_MAX)?;
         let response = timeout(
             REQUEST_TIMEOUT,
             query_catalog(
                 worker,
                 budget,
-                CatalogQuery::Cache(program.sha, name, worker.setup.scripts_bytes_max()),
+                CatalogQuery::Cache(script.sha, name, worker.setup.scripts_bytes_max()),
             ),
         )
         .await;
-        (program, response.ok().and_then(Result::ok))
+        (script, response.ok().and_then(Result::ok))
     };
-    worker.scripts.cache.borrow_mut().insert_script(program.clone(), answer.as_ref());
-    Ok(program)
+    worker.scripts.cache.borrow_mut().insert_script(script.clone(), answer.as_ref());
+    Ok(script)
 }
 
 /// Returns whether a call names a script or function with the flag `no-writes`.
 pub(super) async fn is_read_only(worker: &Rc<WorkerState>, callee: Callee, argv: Argv<'_>) -> bool {
-    let (name, now) = (argv.get(1), (worker.setup.clock)());
-    worker.scripts.observe_revocations();
-    let known = worker.scripts.cache.borrow().program(callee, name, now).map(|known| known.flags);
-    let flags = match known {
-        Some(flags) => Some(flags),
-        None => find(worker, &mut RetryBudget::default(), callee, argv)
-            .await
-            .ok()
-            .map(|program| program.flags),
-    };
-    flags.is_some_and(|flags| flags.has(quorate_lua::ScriptFlags::NO_WRITES))
+    let script = look_up(worker, &mut RetryBudget::default(), callee, argv).await;
+    script.is_ok_and(|script| script.flags.has(quorate_lua::ScriptFlags::NO_WRITES))
 }
 
-fn compile(worker: &WorkerState, text: &[u8], max: Duration) -> Result<Program, Refused> {
+fn compile(worker: &WorkerState, text: &[u8], max: Duration) -> Result<Script, Refused> {
     if !quorate_base::meter::can_keep_admitted(text.len()) {
         return Err(
             quorate_commands::refusal_text(&quorate_batch::refusal::Refusal::Exhausted).into()
@@ -187,7 +184,7 @@ fn compile(worker: &WorkerState, text: &[u8], max: Duration) -> Result<Program, 
     let (sha, begun) = (Sha::of(text), Instant::now());
     let flags =
         worker.scripts.evaluator.borrow_mut().compile(sha, text, &|| begun.elapsed() > max)?;
-    Ok(Program { sha, text: text.into(), function: None, flags })
+    Ok(Script { sha, text: text.into(), function: None, flags })
 }
 
 /// Returns the current libraries and their revision.
@@ -272,24 +269,19 @@ async fn execute(
     match command {
         ScriptCommand::Call(_) => return Err("ERR a script cannot be called here".into()),
         ScriptCommand::Load => {
-            let program = compile(worker, argv.get(2), LOAD_MAX)?;
+            let script = compile(worker, argv.get(2), LOAD_MAX)?;
             let answer = query_catalog(
                 worker,
                 budget,
-                CatalogQuery::Load(
-                    program.sha,
-                    argv.get(2),
-                    worker.setup.scripts_bytes_max(),
-                    user,
-                ),
+                CatalogQuery::Load(script.sha, argv.get(2), worker.setup.scripts_bytes_max(), user),
             )
             .await?;
             answer
                 .content
                 .as_ref()
                 .ok_or("ERR too many scripts are loaded: remove them with SCRIPT FLUSH")?;
-            reply.bulk(&program.sha.hex());
-            worker.scripts.cache.borrow_mut().insert_script(program, Some(&answer));
+            reply.bulk(&script.sha.hex());
+            worker.scripts.cache.borrow_mut().insert_script(script, Some(&answer));
         }
         ScriptCommand::Exists => {
             let digests = argv.from(2).flat_map(|hex| Sha::parse(hex).map_or([0; 20], |sha| sha.0));

@@ -1,6 +1,6 @@
 //! The executor, which takes a client's commands to their data and returns the replies.
 //!
-//! All sources of commands use it: pipelines, barriers, scripts, `EXEC`, blocked clients and HTTP.
+//! All sources of commands use it: pipelines, barriers, programs, blocked clients and HTTP.
 //! It follows changes of leader, resends the operations that a leader has deferred, and reserves
 //! memory before it fetches a large reply.
 //!
@@ -12,32 +12,31 @@
 //! read: it returns only the size. The executor reserves that much of the node's reply budget (a
 //! *share*), and resends the `GET`. A thousand such clients thus take turns.
 
-use super::outcome::{into_replies, stopping, write_result};
-use super::retry::{may_plan_again, retry_on_leader};
-use super::scripts::Calls;
+use super::outcome::{into_replies, stopping};
+use super::retry::Retry;
 use super::statistics::Recorder;
-use super::transaction::write_exec_result;
+use super::under_locks::{Caller, Keyed, Merge, must_plan_again};
 use super::{killed, slowlog_args};
 use crate::actors::budgets::Share;
 use crate::actors::messages::coordinator::{Begin, Start};
 use crate::actors::messages::execute::Outcome;
 use crate::actors::submission::{Served, Slot, Submitted};
 use crate::actors::worker::{ClientEntry, WorkerState};
-use quorate_base::ids::{PartitionId, TableIndex};
+use quorate_base::ids::{Now, PartitionId};
 use quorate_batch::admission::ClientAllowance;
-use quorate_batch::in_flight::{InFlight, op_keys, pipeline_key};
-use quorate_batch::machine::{Scope, StateMachine};
-use quorate_batch::refusal::Refusal;
+use quorate_batch::in_flight::{self, InFlight, op_keys, pipeline_key};
+use quorate_batch::machine::StateMachine;
 use quorate_batch::retry::RetryBudget;
 use quorate_batch::{Batch, OpHead, OpResult, Replies};
 use quorate_cluster::presence::Period;
-use quorate_commands::argv::{Argv, ArgvBuf};
+use quorate_commands::Redis;
+use quorate_commands::argv::Argv;
 use quorate_commands::client::Client;
+use quorate_commands::latency::SlowArgs;
 use quorate_commands::plan::ReplyLayout;
-use quorate_commands::reply::Reply;
 use quorate_commands::spec::Spec;
-use quorate_commands::transaction::{Counts, Exec, ExecReplyPlan, Step, WatchedKeys};
-use quorate_commands::{Redis, plan};
+use quorate_scripting::schedule::{self, Schedule};
+use quorate_scripting::transaction::Transaction;
 use quorate_store::tables::{Access, KeyHasher};
 use quorate_txn::protocol::{LockKey, TxnRequest, TxnResult};
 use std::future::poll_fn;
@@ -69,12 +68,15 @@ pub(super) struct Executor {
     /// have none.
     client: Option<Rc<ClientEntry>>,
     pub round: InFlight,
-    /// The script calls and the commands between them, which run after the round.
-    pub calls: Option<Box<Calls>>,
+    /// The round's programs, if it has any.
+    pub programs: Option<Box<Programs>>,
+    /// The emptied value of an earlier round, which keeps its buffers.
+    spare_programs: Option<Box<Programs>>,
     /// The round's transactions. Each is taken out when it starts.
     pending: Vec<Option<(TxnRequest, TxnReplyInfo)>>,
     running: Vec<RunningTxn>,
-    /// The state of each destination's batch.
+    /// The state of each lane's batch. The last lane has no destination: its programs run under
+    /// locks.
     batches: Vec<BatchState>,
     /// The slot in which this thread's Bucket returns a batch.
     slot: Rc<Slot>,
@@ -85,6 +87,23 @@ pub(super) struct Executor {
     /// Whether the operations are parts of a command that its caller plans again after a split or
     /// merge.
     pub is_partial: bool,
+}
+
+/// The state of a round's programs.
+#[derive(Default)]
+pub(super) struct Programs {
+    pub schedule: Schedule,
+    /// The clocks at which the script cache was last found to be valid, and the wall-clock time in
+    /// microseconds that the round's scripts see.
+    pub clocks: Option<(Now, u64)>,
+    /// The time that the programs have waited for the catalog's leader.
+    pub budget: RetryBudget,
+    /// The first program's request, for the slow log.
+    pub first: SlowArgs,
+    /// Created when the first program leaves its lane.
+    pub caller: Option<Rc<Caller>>,
+    /// The lanes whose next batch must carry the sources of its scripts.
+    uncompiled: Vec<usize>,
 }
 
 /// The way in which the size of replies is limited.
@@ -109,51 +128,16 @@ impl ReplyLimit {
     }
 }
 
-/// The method for combining a transaction's replies into the client's reply.
-pub(super) enum Finish {
-    /// Merge the partial replies of one command.
-    One(ReplyLayout),
-    /// Build the array reply of an `EXEC`.
-    Exec(ExecReplyPlan),
-}
-
-impl Finish {
-    fn reply(&self, ended: TxnResult, reply: &mut Reply<'_>) {
-        match self {
-            Finish::One(layout) => {
-                write_result(ended, reply, |replies, reply| layout.merge(&replies, reply));
-            }
-            Finish::Exec(script) => write_exec_result(ended, reply, |replies, reply| {
-                reply.array(script.steps.len());
-                let mut counts = Counts::default();
-                script.steps.iter().for_each(|step| step.merge(&replies, &mut counts, reply));
-            }),
-        }
-    }
-}
-
-/// Returns whether an `EXEC` can be pipelined. It must access only individual keys: no watched
-/// keys, whole tables or connection state.
-pub(super) fn can_pipeline_exec(work: &TxnRequest, script: &ExecReplyPlan) -> bool {
-    let keys_only =
-        |batch: &Batch| batch.heads().all(|head| Redis::scope(head.code) == Scope::Keys);
-    !work.parts.is_empty()
-        && !script.steps.iter().any(|step| matches!(step, Step::Deferred(..)))
-        && work.parts.iter().all(|(_, part)| part.watched.is_empty() && keys_only(&part.batch))
-        && keys_only(&work.coordinator_ops)
-}
-
 /// Appends the hashes of a transaction's keys to `keys`, so that pipelined requests that share a
-/// key run in order.
-fn work_keys(work: &TxnRequest, hasher: KeyHasher, keys: &mut Vec<u64>) {
-    for (_, part) in &work.parts {
-        part.batch.iter().for_each(|op| op_keys::<Redis>(&op, hasher, keys));
-        for claim in &part.locks {
-            if let LockKey::Key(table, key) = &claim.key {
-                keys.push(pipeline_key(hasher, *table, key));
-            }
+/// key run in order. Returns false if the transaction may access other keys too.
+fn work_keys(work: &TxnRequest, hasher: KeyHasher, keys: &mut Vec<u64>) -> bool {
+    for lock in work.parts.iter().flat_map(|(_, part)| &part.locks) {
+        if let LockKey::Key(table, key) = &lock.key {
+            keys.push(pipeline_key(hasher, *table, key));
         }
     }
+    let batches = work.parts.iter().map(|(_, part)| &part.batch).chain([&work.coordinator_ops]);
+    batches.flat_map(Batch::iter).all(|op| op_keys::<Redis>(&op, hasher, keys))
 }
 
 /// The location of a destination's in-flight batch.
@@ -162,8 +146,8 @@ enum BatchState {
     Here,
     /// The batch was sent to another thread or node at the given time.
     Sent(oneshot::Receiver<Outcome>, Instant),
-    /// Part of the batch reached a non-leader and is being retried. The duration is that of the
-    /// first attempt, and the time is the start of the retry.
+    /// Part of the batch was not run by its destination, and is being retried. The duration is that
+    /// of the first attempt, and the time is the start of the retry.
     Redirected(Redirected, Duration, Instant),
 }
 
@@ -179,49 +163,12 @@ struct RunningTxn {
     ended: oneshot::Receiver<TxnResult>,
 }
 
-/// The data from which a transaction's reply and statistics are built.
+/// The data from which a transaction's answer and statistics are built.
 struct TxnReplyInfo {
-    finish: Finish,
-    spec: &'static Spec,
-    args: ArgvBuf,
-    table: TableIndex,
-    resp3: bool,
-    /// The start of the first attempt, once the command has been planned again.
+    request: Keyed,
+    merge: Merge,
+    /// The start of the first attempt, once there has been one.
     begun: Option<Instant>,
-}
-
-impl TxnReplyInfo {
-    /// Plans the command for the current partitions, after a split or merge.
-    #[cold]
-    fn plan_again(&mut self, worker: &WorkerState) -> Option<TxnRequest> {
-        let work;
-        let (place, argv) =
-            (worker.setup.routing_context(self.table, self.resp3), self.args.argv());
-        match &mut self.finish {
-            Finish::One(layout) => {
-                (work, *layout) =
-                    plan::plan(self.spec, argv, &place).into_transaction(self.spec, argv).ok()?
-            }
-            Finish::Exec(script) => {
-                // A pipelined transaction watches nothing, and has no command that concerns the
-                // connection.
-                let client = Client {
-                    table: self.table,
-                    resp3: self.resp3,
-                    ..Client::new(0, String::new(), String::new(), worker.setup.steady())
-                };
-                let planned = std::mem::take(&mut script.queue).plan(
-                    &client,
-                    &worker.node.stats(),
-                    &WatchedKeys::default(),
-                    &place,
-                );
-                let Exec::Run(again, plan) = planned else { return None };
-                (work, *script) = (again, plan);
-            }
-        }
-        Some(work)
-    }
 }
 
 impl Executor {
@@ -238,7 +185,8 @@ impl Executor {
             allowance: worker.setup.allowance(),
             worker,
             client,
-            calls: None,
+            programs: None,
+            spare_programs: None,
             pending: Vec::new(),
             running: Vec::new(),
             slot,
@@ -268,10 +216,10 @@ impl Executor {
     /// Refreshes the cached routes, and adds a lane for each destination that is new.
     #[inline]
     pub(super) fn refresh_routes(&mut self) {
-        let destinations = self.worker.routes.refresh();
-        if destinations > self.batches.len() {
-            self.round.grow(destinations);
-            self.batches.resize_with(destinations, || BatchState::Here);
+        let lanes = self.worker.routes.refresh() + 1;
+        if lanes > self.batches.len() {
+            self.round.grow(lanes);
+            self.batches.resize_with(lanes, || BatchState::Here);
         }
     }
 
@@ -282,41 +230,47 @@ impl Executor {
         self.worker.routes.of(partition)
     }
 
-    /// Returns the number of gathered script calls.
+    /// Returns the lane whose programs run under locks.
     #[inline]
-    pub(super) fn calls(&self) -> usize {
-        self.calls.as_ref().map_or(0, |calls| calls.len())
+    pub(super) fn locks_lane(&self) -> usize {
+        self.batches.len() - 1
     }
 
-    /// Adds a transaction to the round. One whose keys are not all known in advance runs
-    /// exclusively.
-    pub(super) fn add_transaction(
+    /// Returns the state of the round's programs, and the round to which one is about to be added.
+    #[inline]
+    pub(super) fn programs(&mut self) -> (&mut Programs, &mut InFlight) {
+        let spare = &mut self.spare_programs;
+        (self.programs.get_or_insert_with(|| spare.take().unwrap_or_default()), &mut self.round)
+    }
+
+    /// Adds a command that spans partitions to the round.
+    pub(super) fn add_command(
         &mut self,
-        work: TxnRequest,
-        finish: Finish,
+        (work, layout): (TxnRequest, ReplyLayout),
         spec: &'static Spec,
         argv: Argv<'_>,
-        client: &Client,
+        &Client { table, resp3, .. }: &Client,
     ) {
-        let TxnRequest { parts, coordinator_ops, .. } = &work;
-        let has_dynamic_keys = |batch: &Batch| batch.iter().any(|op| Redis::has_dynamic_keys(&op));
-        match has_dynamic_keys(coordinator_ops)
-            || parts.iter().any(|(_, part)| has_dynamic_keys(&part.batch))
-        {
-            true => self.round.push_exclusive_transaction(),
-            false => self.round.push_transaction(),
+        self.worker.statistics.counters.borrow_mut().transactions += 1;
+        let request = Keyed::Command { spec, args: argv.into(), table, resp3 };
+        let merge = Merge::Command(layout, resp3);
+        self.round.push_transaction();
+        self.pending.push(Some((work, TxnReplyInfo { request, merge, begun: None })));
+    }
+
+    /// Adds a `MULTI` that needs the commit protocol to the round.
+    pub(super) fn add_transaction(&mut self, transaction: Transaction) {
+        let request = Keyed::Transaction(transaction);
+        match request.plan(&self.worker) {
+            Ok((work, merge)) => {
+                self.round.push_transaction();
+                self.pending.push(Some((work, TxnReplyInfo { request, merge, begun: None })));
+            }
+            Err(answer) => {
+                self.round.immediate().extend_from_slice(&answer);
+                self.round.end_immediate();
+            }
         }
-        self.pending.push(Some((
-            work,
-            TxnReplyInfo {
-                finish,
-                spec,
-                args: argv.into(),
-                table: client.table,
-                resp3: client.resp3,
-                begun: None,
-            },
-        )));
     }
 
     /// Closes the round, and computes the dependencies between its commands. The caller then
@@ -325,13 +279,16 @@ impl Executor {
     #[inline]
     pub(super) fn seal(&mut self, limit: ReplyLimit) {
         let hasher = self.worker.setup.hasher;
-        self.round.seal::<Redis>(hasher, |number, keys| {
-            self.pending[number].iter().for_each(|(work, _)| work_keys(work, hasher, keys));
+        self.round.seal(&|command, keys| match command {
+            in_flight::Keyed::Op(op) => schedule::keys_of(&op, hasher, keys),
+            in_flight::Keyed::Transaction(number) => {
+                self.pending[number].iter().all(|(work, _)| work_keys(work, hasher, keys))
+            }
         });
         self.round.set_allowance(if limit == ReplyLimit::None { 0 } else { self.allowance.reply });
     }
 
-    /// Executes the round, which must consist of the parts of one command. Passes each reply to
+    /// Executes the round, which must consist of one command or of its parts. Passes each reply to
     /// `keep`, with its position.
     ///
     /// # Errors
@@ -361,6 +318,7 @@ impl Executor {
             }
         }
         self.round.clear(self.allowance.retained);
+        self.pending.clear();
         Ok(())
     }
 
@@ -377,17 +335,15 @@ impl Executor {
         loop {
             let (lane, mut replies) =
                 (self.worker.router.route(partition), Replies::within(allowance));
-            (batch, replies, _) = self.attempt(lane, batch, replies).await?;
+            (batch, replies) = match self.send(lane, batch, replies) {
+                BatchState::Sent(outcome, _) => into_replies(outcome.await)?,
+                _ => {
+                    let served = poll_fn(|context| self.slot.poll(context)).await;
+                    (served.batch, served.replies)
+                }
+            };
             if !replies.not_leader.is_empty() {
-                (batch, replies) = retry_on_leader(
-                    batch,
-                    replies,
-                    (allowance, self.is_partial),
-                    self.period(),
-                    &self.worker,
-                    budget,
-                )
-                .await?;
+                (batch, replies) = self.retry(allowance).run(batch, replies, budget).await?;
             }
             // A blocked client replans a longer batch that has stopped for a reason other than
             // size.
@@ -396,22 +352,6 @@ impl Executor {
             }
             allowance = Box::pin(self.admit(replies.needed)).await?;
         }
-    }
-
-    /// Sends a batch once, for a caller that decides how to continue, such as after a script that
-    /// needs locks. Returns the batch with its replies and the time that it took.
-    pub(super) async fn attempt(
-        &mut self,
-        destination: usize,
-        batch: Batch,
-        replies: Replies,
-    ) -> io::Result<(Batch, Replies, Duration)> {
-        if let BatchState::Sent(outcome, since) = self.send(destination, batch, replies) {
-            return into_replies(outcome.await)
-                .map(|(batch, replies)| (batch, replies, since.elapsed()));
-        }
-        let served = poll_fn(|context| self.slot.poll(context)).await;
-        Ok((served.batch, served.replies, served.took))
     }
 
     /// Runs one transaction through `begin`, and returns its result. A read that is deferred waits
@@ -491,11 +431,26 @@ impl Executor {
         self.round.clear(self.allowance.retained);
         self.pending.clear();
         self.share = None;
+        if self.programs.is_some() {
+            self.clear_programs();
+        }
+    }
+
+    /// Removes the round's programs.
+    pub(super) fn clear_programs(&mut self) {
+        self.spare_programs = self.programs.take().map(|mut programs| {
+            programs.schedule.clear(self.allowance.retained);
+            programs.uncompiled.clear();
+            (programs.clocks, programs.caller) = (None, None);
+            programs.budget = RetryBudget::default();
+            programs
+        });
     }
 
     /// Frees all buffers of an empty round.
     pub(super) fn shrink(&mut self) {
         self.round = InFlight::new(self.batches.len(), HELD_BYTES_MAX);
+        self.spare_programs = None;
     }
 
     /// Starts the transactions and sends the batches that are ready.
@@ -505,13 +460,27 @@ impl Executor {
         if !begun.is_empty() {
             self.begin(begun, 0);
         }
-        for destination in 0..self.batches.len() {
-            if let Some((batch, replies)) = self.round.send(destination)
-                && let sent @ BatchState::Sent(..) = self.send(destination, batch, replies)
-            {
-                self.batches[destination] = sent;
+        for lane in 0..self.batches.len() {
+            let Some((batch, replies)) = self.round.send(lane) else { continue };
+            if self.programs.is_some() {
+                self.send_programs(lane, batch, replies);
+            } else if let sent @ BatchState::Sent(..) = self.send(lane, batch, replies) {
+                self.batches[lane] = sent;
             }
         }
+    }
+
+    /// Sends a batch of a round that has programs.
+    fn send_programs(&mut self, lane: usize, mut batch: Batch, replies: Replies) {
+        if lane == self.locks_lane() {
+            return self.redirect(lane, batch, schedule::declined(), Duration::ZERO);
+        }
+        let (Programs { schedule, uncompiled, .. }, _) = self.programs();
+        if let Some(at) = uncompiled.iter().position(|one| *one == lane) {
+            uncompiled.swap_remove(at);
+            batch = schedule::with_sources(&batch, schedule.sources());
+        }
+        self.batches[lane] = self.send(lane, batch, replies);
     }
 
     #[inline(always)]
@@ -542,7 +511,6 @@ impl Executor {
             starts.push(Start { work, ended: sender, period: self.period() });
             self.running.push(RunningTxn { number, txn, at, is_resumed, ended });
         }
-        self.worker.statistics.counters.borrow_mut().transactions += starts.len() as u64;
         self.worker.router.coordinator.do_send(Begin(starts));
     }
 
@@ -611,9 +579,9 @@ impl Executor {
             }
             let Poll::Ready(served) = self.slot.poll(context) else { return Poll::Pending };
             let Served { batch, replies, took, waited } = served;
-            if replies.not_leader.is_empty() {
+            if !self.needs_retry(&batch, &replies) {
                 recorder.batch(&self.worker, (&batch, &replies), took, waited);
-                return Poll::Ready(Ok(self.round.complete_batch(destination, batch, replies)));
+                return Poll::Ready(Ok(self.complete(destination, batch, replies)));
             }
             self.redirect(destination, batch, replies, took);
         }
@@ -643,23 +611,50 @@ impl Executor {
                 }
             };
             let (batch, replies) = back?;
-            if replies.not_leader.is_empty() {
+            let was_retried = matches!(self.batches[destination], BatchState::Redirected(..));
+            if was_retried || !self.needs_retry(&batch, &replies) {
                 self.batches[destination] = BatchState::Here;
                 recorder.batch(&self.worker, (&batch, &replies), took, took + retried);
-                return Poll::Ready(Ok(self.round.complete_batch(destination, batch, replies)));
+                return Poll::Ready(Ok(self.complete(destination, batch, replies)));
             }
             self.redirect(destination, batch, replies, took);
         }
     }
 
-    /// Starts retrying the operations that reached a non-leader.
+    /// Returns whether some operations have reached a non-leader, or were declined.
+    #[inline]
+    fn needs_retry(&self, batch: &Batch, replies: &Replies) -> bool {
+        let is_declined = |index| schedule::is_declined(batch, index, replies.get(index));
+        !replies.not_leader.is_empty()
+            || self.programs.is_some() && (0..replies.len().min(batch.len())).any(is_declined)
+    }
+
+    /// Passes a batch's replies to the round. Returns whether some operations must be sent again.
+    #[inline]
+    fn complete(&mut self, lane: usize, batch: Batch, mut replies: Replies) -> bool {
+        if let Some(programs) = &mut self.programs
+            && schedule::defer_uncompiled(&batch, &mut replies)
+        {
+            programs.uncompiled.push(lane);
+        }
+        self.round.complete_batch(lane, batch, replies)
+    }
+
+    fn retry(&mut self, allowance: u32) -> Retry {
+        let caller = self.programs.as_mut().zip(self.client.clone()).map(|(programs, client)| {
+            let Programs { caller, schedule, budget, .. } = &mut **programs;
+            let new = || Rc::new(Caller::new(client, schedule.sources().clone(), *budget));
+            caller.get_or_insert_with(new).clone()
+        });
+        let (worker, period, is_partial) = (self.worker.clone(), self.period(), self.is_partial);
+        Retry { worker, period, allowance, is_partial, caller }
+    }
+
+    /// Starts retrying the operations that their destination has not run.
     fn redirect(&mut self, destination: usize, batch: Batch, replies: Replies, took: Duration) {
-        let limits = (self.round.allowance(destination), self.is_partial);
-        let (worker, mut budget) = (self.worker.clone(), RetryBudget::default());
-        let period = self.period();
-        let redirected = async move {
-            retry_on_leader(batch, replies, limits, period, &worker, &mut budget).await
-        };
+        let retry = self.retry(self.round.allowance(destination));
+        let redirected =
+            async move { retry.run(batch, replies, &mut RetryBudget::default()).await };
         self.batches[destination] =
             BatchState::Redirected(Box::pin(redirected), took, Instant::now());
     }
@@ -674,17 +669,22 @@ impl Executor {
             self.pending[number as usize] = Some((*work, txn));
             return self.round.defer(number, needed);
         }
-        if matches!(ended, TxnResult::Refused(Refusal::Replaced))
-            && may_plan_again(*txn.begun.get_or_insert(at), &self.worker)
-            && let Some(work) = txn.plan_again(&self.worker)
-        {
-            self.pending[number as usize] = Some((work, txn));
-            return self.begin(vec![number], 0);
+        let mut answer = Vec::with_capacity(SHORT_REPLY_BYTES);
+        if !must_plan_again(&ended, *txn.begun.get_or_insert(at), &self.worker) {
+            txn.merge.write(ended, &mut answer);
+        } else {
+            match txn.request.plan(&self.worker) {
+                Ok((work, merge)) => {
+                    self.pending[number as usize] = Some((work, TxnReplyInfo { merge, ..txn }));
+                    return self.begin(vec![number], 0);
+                }
+                Err(known) => answer = known,
+            }
         }
-        let mut reply = Vec::with_capacity(SHORT_REPLY_BYTES);
-        txn.finish.reply(ended, &mut Reply::new(&mut reply, txn.resp3));
-        self.worker.statistics.note_reply(Some(txn.spec), &reply);
-        recorder.command(&self.worker, txn.spec, || slowlog_args(txn.args.argv()), at);
-        self.round.end(number, reply);
+        if let Keyed::Command { spec, args, .. } = &txn.request {
+            self.worker.statistics.note_reply(Some(spec), &answer);
+            recorder.command(&self.worker, spec, || slowlog_args(args.argv()), at);
+        }
+        self.round.end(number, answer);
     }
 }

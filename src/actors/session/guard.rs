@@ -78,12 +78,6 @@ impl Guard {
                 && self.user.as_ref().is_some_and(|user| user.rights().fast_path_allows(spec, argv))
     }
 
-    /// Returns whether the client's rules allow a request.
-    pub(super) fn allows(&self, spec: &Spec, argv: Argv<'_>) -> bool {
-        self.is_unrestricted
-            || self.user.as_ref().is_some_and(|user| user.rights().check(spec, argv).is_ok())
-    }
-
     /// Returns the encoded ACL rules that are sent with the client's script calls.
     pub(super) fn restrictions(&self) -> Arc<[u8]> {
         self.user.as_ref().map_or_else(|| b"-@all"[..].into(), |user| user.restrictions().clone())

@@ -12,15 +12,14 @@
 //! Nothing is ever deleted on the target. A key that has vanished here may have been moved by
 //! another `MIGRATE`, and the target then has the only copy.
 
-use super::outcome::write_result;
 use super::persistence::{error_text, parse_reply};
-use super::retry::{begin, execute_on_leader, send};
+use super::retry::{execute_on_leader, send};
+use super::under_locks::Keyed;
 use super::{Session, killed};
 use crate::actors::worker::WorkerState;
 use crate::net::listen::{TcpStream, dial};
 use futures::future::join_all;
 use quorate_batch::Batch;
-use quorate_batch::refusal::Refusal;
 use quorate_batch::retry::RetryBudget;
 use quorate_cluster::presence::Period;
 use quorate_commands::argv::ArgvBuf;
@@ -30,10 +29,11 @@ use quorate_commands::migrate::Migration;
 use quorate_commands::plan::{self, Plan};
 use quorate_commands::reply::Reply;
 use quorate_commands::spec;
-use quorate_commands::transaction::{Counts, Exec, Queue, WatchedKeys, read_versions};
+use quorate_commands::transaction::{WatchedKeys, read_versions};
 use quorate_resp::{Value, encode_request};
+use quorate_scripting::call::CallList;
+use quorate_scripting::transaction::{Step, Transaction, write_reply};
 use quorate_store::number::parse_int;
-use quorate_txn::protocol::TxnResult;
 use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::io;
@@ -260,35 +260,20 @@ impl Source<'_> {
         key: &[u8],
         watched: &WatchedKeys,
     ) -> Result<Option<Vec<Value>>, Refused> {
-        let mut queue = Queue::default();
+        let (place, mut calls) =
+            (self.worker.setup.routing_context(self.client.table, false), CallList::default());
         for spec in names.iter().filter_map(|name| spec::lookup(name.as_bytes())) {
             let request: ArgvBuf = [spec.name.as_bytes(), key].into_iter().collect();
-            queue.push(spec, request.argv(), usize::MAX)?;
+            if let Some(data) = spec.data() {
+                calls.push_command((spec, &data), request.argv(), &place, 0);
+            }
         }
-        let place = self.worker.setup.routing_context(self.client.table, false);
-        let (work, plan) =
-            match queue.plan(&self.client, &self.worker.node.stats(), watched, &place) {
-                Exec::Run(work, plan) => (work, plan),
-                Exec::Rejected(error) => return Err(error.into()),
-            };
-        let result = match work.parts.is_empty() {
-            // Planning has rejected the commands, for example because the key is too long.
-            true => TxnResult::Done(Vec::new()),
-            false => match begin(self.worker, work, self.period).await.map_err(|_| STOPPING)? {
-                TxnResult::Refused(Refusal::Replaced) if watched.watched().next().is_some() => {
-                    TxnResult::Changed
-                }
-                TxnResult::Refused(Refusal::Replaced) => {
-                    return Box::pin(self.exec(names, key, watched)).await;
-                }
-                ended => ended,
-            },
-        };
+        let steps = Vec::from_iter(names.iter().map(|_| Step::Call));
+        let request =
+            Keyed::Transaction(Transaction { calls, watched: watched.watched().collect() });
+        let answer = request.run(0, self.period, self.worker).await.map_err(|_| STOPPING)?.bytes;
         let mut out = Vec::new();
-        write_result(result, &mut Reply::new(&mut out, false), |replies, reply| {
-            reply.array(plan.steps.len());
-            plan.steps.iter().for_each(|step| step.merge(&replies, &mut Counts::default(), reply));
-        });
+        write_reply(&steps, &answer, &mut Vec::new(), &mut out);
         match parse_reply(&out) {
             Value::Nil => Ok(None),
             Value::Array(mut replies) => match replies.iter().position(Value::is_error) {

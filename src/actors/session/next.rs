@@ -5,9 +5,9 @@ use quorate_commands::blocked::BlockedCall;
 use quorate_commands::node_query::NodeQuery;
 use quorate_commands::plan::Plan;
 use quorate_commands::scan::ClusterScan;
+use quorate_commands::scripts::Callee;
 use quorate_commands::spec::Spec;
-use quorate_commands::transaction::{ExecReplyPlan, Queue};
-use quorate_txn::protocol::TxnRequest;
+use quorate_commands::transaction::Queue;
 
 /// A command that waits for all earlier replies, and delays all later commands.
 pub(super) enum Barrier {
@@ -17,11 +17,11 @@ pub(super) enum Barrier {
     Query(NodeQuery),
     /// A command that visits partitions in sequence, such as `KEYS`. Its reply is written in pages.
     Scan(ClusterScan),
-    /// `EXEC` of a transaction that cannot be pipelined, for example because it watches keys or
-    /// changes the connection.
-    Exec(TxnRequest, ExecReplyPlan),
-    /// `EXEC` of a transaction that calls scripts.
-    ScriptedExec(Queue),
+    /// `EXEC` of a transaction that leaves work for the Session, for example because it watches
+    /// keys, changes the connection, or needs a script that is not cached.
+    Exec(&'static Spec, Queue),
+    /// A call to a script that is not cached.
+    Call(&'static Spec, Callee, ArgvBuf),
     /// A tracking client's `PING`, which must follow the invalidations of the client's own writes.
     Ping(&'static Spec, ArgvBuf),
 }
@@ -48,8 +48,6 @@ pub(super) enum Next {
     Block(BlockedCall, u64),
     /// Wait, and then process the held request again.
     Defer(Deferral),
-    /// Send this error for a request that follows the gathered calls.
-    Reject(Vec<u8>),
     /// Send this protocol error, and close the connection.
     Malformed(Vec<u8>),
     /// Close the connection.
@@ -64,7 +62,7 @@ impl Next {
             self,
             Next::Run(
                 Barrier::Exec(..)
-                    | Barrier::ScriptedExec(_)
+                    | Barrier::Call(..)
                     | Barrier::Plan(Plan::MultiPartition { .. } | Plan::FanOut { .. }, _)
             )
         )

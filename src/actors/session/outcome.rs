@@ -7,7 +7,9 @@ use quorate_batch::machine::StateMachine;
 use quorate_batch::refusal::Refusal;
 use quorate_batch::{Batch, Replies, round};
 use quorate_commands::reply::Reply;
+use quorate_commands::transaction::discarded;
 use quorate_commands::{Redis, refusal_text};
+use quorate_scripting::transaction;
 use quorate_store::tables::Access;
 use quorate_txn::protocol::TxnResult;
 use std::io;
@@ -41,7 +43,7 @@ fn failed(batch: &Batch, failure: &Failure) -> Replies {
         Failure::Unknown(node) => round::lost::<Redis>(batch, |access, reply| {
             let access =
                 if enabled(Rule::LostWritesAreReportedUnknown) { access } else { Access::Read };
-            unknown(Some((*node, access)), reply)
+            unknown(*node, access, reply)
         }),
         Failure::Refused(refusal) => {
             let mut replies = Replies::default();
@@ -55,19 +57,31 @@ fn failed(batch: &Batch, failure: &Failure) -> Replies {
 }
 
 /// Appends the error for an operation that was in flight when a node was lost: `TRYAGAIN` for a
-/// read, and `UNKNOWN` for a write. `None` stands for a transaction, which also gets `UNKNOWN`.
-pub(super) fn unknown(lost: Option<(NodeId, Access)>, out: &mut Vec<u8>) {
-    let mut reply = Reply::new(out, false);
-    match lost {
-        Some((node, Access::Read)) => {
-            reply.error(&format!("TRYAGAIN node {node} was lost before it replied"));
+/// read, and `UNKNOWN` for a write.
+fn unknown(node: NodeId, access: Access, out: &mut Vec<u8>) {
+    Reply::new(out, false).error(&match access {
+        Access::Read => format!("TRYAGAIN node {node} was lost before it replied"),
+        Access::Write => {
+            format!("UNKNOWN node {node} was lost during the write: it may have been applied")
         }
-        Some((node, Access::Write)) => reply.error(&format!(
-            "UNKNOWN node {node} was lost during the write: it may have been applied"
-        )),
-        None => reply.error(
-            "UNKNOWN a node was lost during the transaction: it was applied in full or not at all",
-        ),
+    });
+}
+
+/// Appends the answer of a `MULTI` that has not committed. Memory and cost limits produce
+/// `EXECABORT`.
+pub(super) fn write_failed_exec(ended: TxnResult, out: &mut Vec<u8>) {
+    match ended {
+        TxnResult::Changed => transaction::write_watch_failed(out),
+        TxnResult::Refused(
+            refusal @ (Refusal::OutOfMemory
+            | Refusal::MemoryAlarm
+            | Refusal::DiskAlarm
+            | Refusal::ReadOnly
+            | Refusal::Loading
+            | Refusal::Exhausted
+            | Refusal::CostLimit),
+        ) => Reply::new(out, false).error(&discarded(&refusal_text(&refusal))),
+        ended => write_result(ended, &mut Reply::new(out, false), |_, _| {}),
     }
 }
 
@@ -87,10 +101,6 @@ pub(super) fn write_result(
             Redis::refuse(&refusal, &mut out);
             reply.raw(&out);
         }
-        TxnResult::Unknown(_) => {
-            let mut out = Vec::new();
-            unknown(None, &mut out);
-            reply.raw(&out);
-        }
+        TxnResult::Unknown(_) => reply.raw(transaction::UNKNOWN),
     }
 }

@@ -5,7 +5,6 @@
 //! fails, and the node logs the reason.
 
 use super::outcome::stopping;
-use super::retry::may_plan_again;
 use super::{Session, catalog};
 use crate::actors::exporter::{Advance, Exporter};
 use crate::actors::messages::bucket::BucketQuery;
@@ -112,7 +111,7 @@ impl Session {
             let was_sealing = is_sealing();
             let reply =
                 self.call_cluster(["CLUSTER", "BACKUP", name].into_iter().collect()).await?;
-            if !was_sealing && !is_sealing() || !may_plan_again(begun, &self.worker) {
+            if !was_sealing && !is_sealing() || !self.worker.may_plan_again(begun) {
                 return Ok(reply);
             }
             self.call_cluster(["CLUSTER", "RELEASE", name].into_iter().collect()).await?;

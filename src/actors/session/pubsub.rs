@@ -49,6 +49,13 @@ pub(super) struct Reads {
     pub may_write: bool,
 }
 
+impl Reads {
+    /// Returns whether a `NOLOOP` client's next script must report the keys that it changes.
+    pub(super) fn expects_writes(&self) -> bool {
+        self.writing || !self.writes.argv().is_empty()
+    }
+}
+
 /// Records the keys that a tracking client's command accesses.
 pub(super) fn note_reads(spec: &Spec, argv: Argv<'_>, state: &mut State) {
     let State { client, queue, reads, .. } = state;
@@ -324,8 +331,7 @@ impl Session {
     /// earlier changes, then tracks the keys about to be read. Returns whether there are such keys.
     /// If so, later invalidations are held until [`Session::end_reads`].
     pub(super) async fn begin_round(&mut self, next: &Next) -> io::Result<bool> {
-        let is_empty = self.executor.round.is_empty() && self.executor.calls() == 0;
-        if is_empty && matches!(next, Next::Read) {
+        if self.executor.round.is_empty() && matches!(next, Next::Read) {
             return Ok(false);
         }
         self.sync_invalidations().await?;

@@ -35,19 +35,32 @@ impl Session {
     /// delay the client.
     pub(super) async fn answer_round(&mut self) -> io::Result<()> {
         if self.executor.round.is_empty() {
+            // A call that has become a barrier has left its clocks.
+            if self.executor.programs.is_some() {
+                self.executor.clear_programs();
+            }
             return Ok(());
         }
+        let begun = self.executor.programs.is_some().then(Instant::now);
         self.executor.seal(ReplyLimit::Each);
         let mut has_waited = false;
         loop {
-            match self.state.watching.is_pending() {
-                true => self.collect_versions(),
-                false => self.executor.round.collect_into(&mut self.out),
+            if begun.is_some() || self.state.watching.is_pending() {
+                self.collect_answers();
+                self.finish_programs().await?;
+            } else {
+                self.executor.round.collect_into(&mut self.out);
             }
             if self.executor.round.is_done() {
                 break;
             }
+            // A running script may hold locks and owe notices, so no write may block or end the
+            // Session meanwhile. The earlier replies are written before it starts instead.
+            let has_scripts = self.executor.round.has_scripts();
             if std::mem::replace(&mut has_waited, true) {
+                if has_scripts && !self.out.is_empty() {
+                    self.write_collected().await?;
+                }
                 self.trim_buffers()?;
             }
             if let Some(needed) = self.executor.round.needed() {
@@ -61,7 +74,7 @@ impl Session {
             let progress =
                 poll_fn(|context| self.executor.poll(Recorder::Commands(&self.state), context));
             let is_cut_short = match self.out.len() {
-                0 => Some(progress.await),
+                len if len == 0 || has_scripts => Some(progress.await),
                 1..WRITE_BYTES => timeout(WRITE_DELAY_MAX, progress).await.ok(),
                 _ => None,
             };
@@ -70,6 +83,9 @@ impl Session {
                 Some(false) => {}
                 None => self.write_collected().await?,
             }
+        }
+        if let Some(begun) = begun {
+            self.record_programs(begun.elapsed());
         }
         // This is `write_collected` inlined, which saves a future per round.
         if !self.out.is_empty() {
@@ -95,12 +111,20 @@ impl Session {
         self.charge(0)
     }
 
-    /// Collects the replies of a round with a `WATCH`, and stores its versions.
+    /// Collects the replies of a round whose answers are not all for the client as they are: those
+    /// of programs, and the versions for a `WATCH`.
     #[inline(never)]
-    fn collect_versions(&mut self) {
-        self.executor.round.collect(|position, reply, is_wanted| {
-            let reply = self.state.watching.on_reply(position, reply);
-            self.out.extend_from_slice(if is_wanted { reply } else { &[] });
+    fn collect_answers(&mut self) {
+        let Session { executor, out, state, worker, .. } = self;
+        executor.round.collect(|position, answer, is_wanted| {
+            let (start, programs) = (out.len(), executor.programs.as_mut());
+            match programs.and_then(|all| all.schedule.write_reply(position, answer, out)) {
+                Some(spec) => worker.statistics.note_reply(Some(spec), &out[start..]),
+                None => out.extend_from_slice(state.watching.on_reply(position, answer)),
+            }
+            if !is_wanted {
+                out.truncate(start);
+            }
         });
         self.state.client.usage.watched = self.state.watching.len();
     }

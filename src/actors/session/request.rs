@@ -3,9 +3,10 @@
 //! Nothing here waits. A command is answered at once, joins the [`Executor`]'s *round* (the
 //! pipelined commands that run together), or ends the round with the [`Next`] action.
 
-use super::executor::{Executor, Finish, TRANSACTIONS_MAX, can_pipeline_exec};
+use super::executor::{Executor, TRANSACTIONS_MAX};
 use super::guard::{Denied, authorise};
 use super::next::{Barrier, Next};
+use super::programs::{add_cached_call, add_exec, cached_scripts, may_follow_script};
 use super::pubsub::{forget_topics, note_reads, publish};
 use super::transaction::{control_transaction, enqueue, forget_watched};
 use super::{Session, State, cluster_mode, place, slowlog_args};
@@ -41,7 +42,7 @@ impl Session {
     /// Parses as many requests from the input as can be executed together.
     pub(super) fn gather(&mut self) -> Next {
         let mut next = Next::Read;
-        let (mut bytes, mut arguments, mut calls) = (0, 0, 0);
+        let (mut bytes, mut arguments) = (0, 0);
         let pipeline = self.state.guard.pipeline(&self.worker);
         self.state.is_awake = false;
         // Refresh only once per round, so that all operations on a key go to the same node.
@@ -64,13 +65,9 @@ impl Session {
                     break;
                 }
             };
-            let must_wait = match &self.executor.calls {
-                Some(gathered) if calls > 0 => {
-                    !gathered.accepts(argv, &self.executor.round, &self.state, &self.worker)
-                }
-                _ => self.state.watching.is_pending() && !self.state.watching.may_accompany(argv),
-            };
-            if must_wait {
+            if self.executor.round.has_scripts() && !may_follow_script(argv, &self.worker)
+                || self.state.watching.is_pending() && !self.state.watching.may_accompany(argv)
+            {
                 self.held = argv.from(0).collect();
                 next = Next::Flush;
                 break;
@@ -82,7 +79,6 @@ impl Session {
             bytes += argv.buffer_len();
             arguments += argv.len();
             self.state.client.begin_reply();
-            let gathered = self.executor.round.len();
             let request = request(argv, &mut self.state, &self.worker, &mut self.executor);
             if let Some(waits @ Next::Defer(_)) = request {
                 self.held = argv.from(0).collect();
@@ -99,28 +95,15 @@ impl Session {
                 next = waits;
                 break;
             }
-            if calls > 0
-                && gathered == 0
-                && let Executor { calls: Some(calls), round, .. } = &mut self.executor
-            {
-                calls.take_commands(round, |_| true, self.mute);
-            }
-            if calls > 0 && calls == self.executor.calls() {
-                // The request was rejected. If its error stayed in the round, it would overtake the
-                // calls.
-                let error = self.executor.round.take_last_immediate();
-                debug_assert!(error.is_some() && self.executor.round.len() == gathered);
-                next = error.map_or(Next::Close, Next::Reject);
-                break;
-            }
-            calls = self.executor.calls();
             let round = &mut self.executor.round;
-            if calls > 0 {
+            if round.has_scripts() {
+                // Each script call carries its user's rules.
                 bytes += self.state.guard.restrictions().len();
-            } else if self.mute {
+            }
+            if self.mute {
                 round.mute_last();
             }
-            if round.len() + calls >= pipeline
+            if round.len() >= pipeline
                 || bytes >= GATHER_BYTES_MAX
                 || round.immediate().len() > self.executor.allowance.retained
                 || round.transactions() >= TRANSACTIONS_MAX
@@ -220,24 +203,23 @@ fn plan_control(
     spec: &'static Spec,
     argv: Argv<'_>,
     state: &mut State,
-    worker: &WorkerState,
+    worker: &Rc<WorkerState>,
     executor: &mut Executor,
 ) -> Option<Next> {
     if matches!(control, Control::Watch(_)) && state.queue.is_none() {
         return plan_watch(spec, argv, state, worker, executor);
     }
     let mut reply = Reply::new(executor.round.immediate(), state.client.resp3);
-    match control_transaction(control, state, worker, &mut reply) {
-        Some(Barrier::Exec(work, plan))
-            if state.audited.actions.is_empty() && can_pipeline_exec(&work, &plan) =>
-        {
-            state.info_changed = true;
-            executor.add_transaction(work, Finish::Exec(plan), spec, argv, &state.client);
-            None
-        }
-        Some(barrier) => Some(Next::Run(barrier)),
-        None => answered_untimed(spec, argv, &state.client, worker, executor),
-    }
+    let Some(queue) = control_transaction(control, state, worker, &mut reply) else {
+        return answered_untimed(spec, argv, &state.client, worker, executor);
+    };
+    let can_join =
+        queue.is_keyed() && state.watching.is_empty() && state.audited.actions.is_empty();
+    let Some(scripts) = can_join.then(|| cached_scripts(&queue, worker, executor)).flatten() else {
+        return Some(Next::Run(Barrier::Exec(spec, queue)));
+    };
+    let error = add_exec((spec, argv), (queue, scripts), state, worker, executor).err()?;
+    fail(spec, &error, worker, executor)
 }
 
 /// Adds a request for the versions of the newly watched keys to the round.
@@ -258,7 +240,7 @@ fn plan_watch(
             executor.round.op(worker.routes.of(head.partition), head, new.argv().from(1))
         }
         Some(Plan::MultiPartition { work, layout }) => {
-            executor.add_transaction(work, Finish::One(layout), spec, new.argv(), &state.client)
+            executor.add_command((work, layout), spec, new.argv(), &state.client)
         }
         Some(Plan::Rejected(error)) => return fail(spec, &error, worker, executor),
         Some(_) => return fail(spec, "ERR these keys cannot be watched", worker, executor),
@@ -312,14 +294,16 @@ fn plan_other(
         plan if spec.is_audited() => plan_audited(plan, spec, argv, state, worker, executor),
         Plan::One(head) => return Continue(head),
         Plan::MultiPartition { work, layout } if spec.scope() == Scope::Keys => {
-            executor.add_transaction(work, Finish::One(layout), spec, argv, client);
+            executor.add_command((work, layout), spec, argv, client);
             None
         }
         Plan::Script(ScriptCommand::Call(callee)) => {
             worker.statistics.counters.borrow_mut().scripts += 1;
-            let calls = executor.calls.get_or_insert_default();
-            calls.push((spec, callee, argv), &mut executor.round, state, worker);
-            None
+            match add_cached_call((spec, callee), argv, state, worker, executor) {
+                Some(Ok(())) => None,
+                Some(Err(error)) => fail(spec, &error, worker, executor),
+                None => Some(Next::Run(Barrier::Call(spec, callee, argv.into()))),
+            }
         }
         Plan::Scan(scan) => Some(Next::Run(Barrier::Scan(scan))),
 

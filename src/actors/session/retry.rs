@@ -6,44 +6,35 @@
 //! is then planned again for the new partitions. If a split has separated `a` from `b`, `MGET a b`
 //! becomes a transaction. A later `SET a 1` in the batch waits for it, or the `MGET` could see that
 //! write.
+//!
+//! A program that its leader has declined runs [under locks](super::under_locks), and the later
+//! operations of its batch wait for it in the same way.
 
-use super::outcome::{into_replies, stopping, write_result};
-use crate::actors::messages::coordinator::{Begin, Start};
+use super::outcome::into_replies;
+use super::under_locks::{Caller, Keyed};
 use crate::actors::messages::execute::Outcome;
 use crate::actors::worker::WorkerState;
 use quorate_base::ids::PartitionId;
 use quorate_base::rules::{Rule, enabled};
 use quorate_batch::machine::StateMachine;
 use quorate_batch::refusal::Refusal;
-use quorate_batch::retry::{RetryBudget, WaitLimits};
+use quorate_batch::retry::RetryBudget;
 use quorate_batch::round::Redirect;
-use quorate_batch::{Batch, Op, OpHead, Replies};
+use quorate_batch::{Batch, Op, OpHead, OpResult, Replies};
 use quorate_cluster::presence::Period;
 use quorate_commands::argv::ArgvBuf;
 use quorate_commands::plan::{self, Plan};
-use quorate_commands::reply::Reply;
 use quorate_commands::spec::Spec;
-use quorate_commands::{Redis, refusal_text, spec};
-use quorate_txn::protocol::{TxnRequest, TxnResult};
+use quorate_commands::{Redis, spec};
+use quorate_scripting::call::is_call;
+use quorate_scripting::schedule::is_declined;
+use quorate_scripting::transaction::{is_transaction, names_keys};
 use std::borrow::BorrowMut;
 use std::io;
 use std::rc::Rc;
 use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
-
-/// Returns the configured limits on a command's waits.
-pub(super) fn wait_limits(worker: &WorkerState) -> WaitLimits {
-    WaitLimits { leader: worker.node.limits().failover_wait, locks: worker.setup.limits.lock_wait }
-}
-
-/// Returns whether a command that began at `begun` may be planned again after a split or merge.
-/// Each plan waits again for its leaders, so a series of splits could otherwise hide a lost
-/// partition for ever.
-pub(super) fn may_plan_again(begun: Instant, worker: &WorkerState) -> bool {
-    let WaitLimits { leader, locks } = wait_limits(worker);
-    begun.elapsed() < leader.max(locks)
-}
 
 /// Sends a batch to a partition's leader, without retries. The caller may drop the receiver.
 pub(super) fn send(
@@ -83,152 +74,152 @@ pub(super) fn execute_for_client<B: BorrowMut<RetryBudget>>(
         match replies.not_leader.is_empty() {
             true => Ok((batch, replies)),
             false => {
-                retry_on_leader(batch, replies, (0, false), period, &worker, budget.borrow_mut())
-                    .await
+                let retry = Retry { worker, period, allowance: 0, is_partial: false, caller: None };
+                retry.run(batch, replies, budget.borrow_mut()).await
             }
         }
     }
 }
 
-/// Resends the operations that reached a non-leader, until a leader answers or `budget` runs out.
-/// Returns the batch and the combined replies. An operation that the leader defers, for example
-/// because its reply exceeds `allowance` bytes, stays unanswered.
-///
-/// `is_partial` means that the operations are parts of a larger command. A split or merge then
-/// fails them with [`Refusal::Replaced`], so that the caller plans the whole command again.
-///
-/// The operations are refused if the other nodes have given this node up since `period`.
-///
-/// # Errors
-/// When the node is stopping.
-pub(super) async fn retry_on_leader(
-    batch: Batch,
-    mut replies: Replies,
-    (allowance, is_partial): (u32, bool),
-    period: Period,
-    worker: &WorkerState,
-    budget: &mut RetryBudget,
-) -> io::Result<(Batch, Replies)> {
-    let mut redirect = Redirect::of(&mut replies);
-    while !redirect.is_done() {
-        let delay = budget.resend_delay(wait_limits(worker));
-        let Some(delay) = delay.filter(|_| !redirect.is_closed(&batch)) else {
-            redirect.give_up(&batch, |partition, reply| {
-                Redis::refuse(&Refusal::NoLeader(partition), reply);
-            });
-            break;
-        };
-        let begun = Instant::now();
-        if !delay.is_zero() {
-            sleep(delay).await;
-        }
-        if !worker.router.gate.pass(period).await {
-            redirect.give_up(&batch, |_, reply| Redis::refuse(&Refusal::Absent, reply));
-            break;
-        }
-        let mut pending = Vec::new();
-        let route = |op: &Op<'_>| {
-            let head = match is_replaced(op.head, worker) {
-                false => op.head,
-                true => match plan_again(op, is_partial, worker)?.2 {
-                    Plan::One(head) if !is_replaced(head, worker) => head,
-                    _ => return None,
-                },
+/// The terms on which a batch's operations are repeated.
+pub(super) struct Retry {
+    pub worker: Rc<WorkerState>,
+    /// The operations are refused if the other nodes have given this node up since this period.
+    pub period: Period,
+    /// The limit on the replies in bytes, or 0 for none. An operation that exceeds it stays
+    /// unanswered.
+    pub allowance: u32,
+    /// Whether the operations are parts of a larger command. A split or merge then fails them with
+    /// [`Refusal::Replaced`], so that the caller plans the whole command again.
+    pub is_partial: bool,
+    /// The sender of the batch's programs, if it has any.
+    pub caller: Option<Rc<Caller>>,
+}
+
+impl Retry {
+    /// Repeats the operations that reached a non-leader or were declined, until they have run or
+    /// `budget` runs out. Returns the batch and the combined replies.
+    ///
+    /// # Errors
+    /// When the node is stopping.
+    pub(super) async fn run(
+        &self,
+        batch: Batch,
+        replies: Replies,
+        budget: &mut RetryBudget,
+    ) -> io::Result<(Batch, Replies)> {
+        let Retry { worker, period, allowance, .. } = self;
+        let declined = |index, answer: &[u8]| is_declined(&batch, index, answer);
+        let answered = Vec::from_iter(0..replies.len().min(batch.len()) as u32);
+        let mut redirect = Redirect::of(&batch, replies);
+        redirect.decline(&answered, declined);
+        while !redirect.is_done() {
+            let delay = budget.resend_delay(worker.wait_limits());
+            let Some(delay) = delay.filter(|_| !redirect.is_closed()) else {
+                redirect.give_up(|id, reply| Redis::refuse(&Refusal::NoLeader(id), reply));
+                break;
             };
-            Some((worker.router.route(head.partition), head))
+            let begun = Instant::now();
+            if !delay.is_zero() {
+                sleep(delay).await;
+            }
+            if !worker.router.gate.pass(*period).await {
+                redirect.give_up(|_, reply| Redis::refuse(&Refusal::Absent, reply));
+                break;
+            }
+            let mut parts = redirect.by_destination(|op| self.route(op));
+            while parts.is_empty()
+                && let Some(first) = redirect.first_pending()
+            {
+                let ran = self.run_as_transaction(&batch, first as usize, &redirect);
+                let replies = Box::pin(ran).await?;
+                redirect.take(&Vec::from_iter((first..).take(replies.len().max(1))), &replies);
+                parts = redirect.by_destination(|op| self.route(op));
+                *budget = RetryBudget::default();
+            }
+            let sent = parts.into_iter().map(|(lane, (indices, part))| {
+                (
+                    indices,
+                    worker.router.execute_for(*period, lane, part, Replies::within(*allowance)),
+                )
+            });
+            let mut is_waiting = false;
+            for (indices, outcome) in Vec::from_iter(sent) {
+                let (_, replies) = into_replies(outcome.await)?;
+                is_waiting |= !replies.not_leader.is_empty();
+                redirect.take(&indices, &replies);
+                redirect.decline(&indices, declined);
+            }
+            // A pipeline whose commands alternate between operations and transactions needs many
+            // rounds, but waits for no leader.
+            if is_waiting {
+                let counts = enabled(Rule::LeaderWaitsTimeOut);
+                budget.on_resent(if counts { begun.elapsed() } else { Duration::ZERO });
+            }
+        }
+        let replies = redirect.finish::<Redis>();
+        Ok((batch, replies))
+    }
+
+    /// Returns an operation's destination and current head, or `None` if it needs a transaction.
+    fn route(&self, op: &Op<'_>) -> Option<(usize, OpHead)> {
+        let head = match self.is_replaced(op.head) {
+            // A script may not need the keys that it was routed by. Under locks it finds out.
+            _ if is_call(op.head) && !names_keys(op) => return None,
+            false => op.head,
+            true => {
+                let (spec, args) = self.command_of(op)?;
+                let place = self.worker.setup.routing_context(op.head.table, op.head.resp3);
+                match plan::plan(spec, args.argv(), &place) {
+                    Plan::One(head) if !self.is_replaced(head) => head,
+                    _ => return None,
+                }
+            }
         };
-        let mut parts = redirect.take_by_destination(&batch, route);
-        while parts.is_empty()
-            && let Some(index) = redirect.take_first()
-        {
-            let replies =
-                Box::pin(run_as_transaction(&batch.op(index as usize), is_partial, period, worker))
-                    .await?;
-            redirect.take(&[index], &replies);
-            (parts, *budget) =
-                (redirect.take_by_destination(&batch, route), RetryBudget::default());
-        }
-        for (destination, (indices, part)) in parts {
-            let outcome =
-                worker.router.execute_for(period, destination, part, Replies::within(allowance));
-            pending.push((indices, outcome));
-        }
-        let mut is_waiting = false;
-        for (indices, outcome) in pending {
-            let (_, replies) = into_replies(outcome.await)?;
-            is_waiting |= !replies.not_leader.is_empty();
-            redirect.take(&indices, &replies);
-        }
-        let took = if enabled(Rule::LeaderWaitsTimeOut) { begun.elapsed() } else { Duration::ZERO };
-        // A pipeline whose commands alternate between operations and transactions needs many
-        // rounds, but waits for no leader.
-        if is_waiting {
-            budget.on_resent(took);
-        }
+        Some((self.worker.router.route(head.partition), head))
     }
-    let replies = redirect.finish::<Redis>(&batch, &replies);
-    Ok((batch, replies))
-}
 
-fn is_replaced(head: OpHead, worker: &WorkerState) -> bool {
-    let slot_map = &worker.setup.slot_map;
-    slot_map.is_replaced(head.partition)
-        && !(Redis::ignores_seal(head.code) && slot_map.is_stored(head.partition))
-}
-
-/// Plans the client's command behind an operation for the current partitions. Returns `None` for a
-/// part of a command, and for an internal operation.
-fn plan_again(
-    op: &Op<'_>,
-    is_partial: bool,
-    worker: &WorkerState,
-) -> Option<(&'static Spec, ArgvBuf, Plan)> {
-    let (spec, _) =
-        spec::by_code(op.head.code).filter(|(spec, _)| !is_partial && !spec.is_internal())?;
-    let args: ArgvBuf = std::iter::once(spec.name.as_bytes()).chain(op.args.iter()).collect();
-    let plan =
-        plan::plan(spec, args.argv(), &worker.setup.routing_context(op.head.table, op.head.resp3));
-    Some((spec, args, plan))
-}
-
-/// Runs the command of an operation that no single partition can run any more, and returns its
-/// reply.
-async fn run_as_transaction(
-    op: &Op<'_>,
-    is_partial: bool,
-    period: Period,
-    worker: &WorkerState,
-) -> io::Result<Replies> {
-    let mut replies = Replies::default();
-    let mut reply = Reply::new(&mut replies.bytes, op.head.resp3);
-    let begun = Instant::now();
-    loop {
-        // A command that names its partition cannot follow it.
-        let planned = plan_again(op, is_partial, worker)
-            .filter(|(.., plan)| !matches!(plan, Plan::One(head) if is_replaced(*head, worker)));
-        match planned.map(|(spec, args, plan)| plan.into_transaction(spec, args.argv())) {
-            Some(Ok((work, layout))) => match begin(worker, work, period).await? {
-                TxnResult::Refused(Refusal::Replaced) if may_plan_again(begun, worker) => continue,
-                ended => write_result(ended, &mut reply, |all, reply| layout.merge(&all, reply)),
-            },
-            Some(Err(error)) => reply.error(&error),
-            None => reply.error(&refusal_text(&Refusal::Replaced)),
-        }
-        replies.end();
-        return Ok(replies);
+    fn is_replaced(&self, head: OpHead) -> bool {
+        let slot_map = &self.worker.setup.slot_map;
+        slot_map.is_replaced(head.partition)
+            && !(Redis::ignores_seal(head.code) && slot_map.is_stored(head.partition))
     }
-}
 
-/// Sends a transaction to the Coordinator, and waits for its result.
-///
-/// # Errors
-/// When the node is stopping.
-pub(super) async fn begin(
-    worker: &WorkerState,
-    work: TxnRequest,
-    period: Period,
-) -> io::Result<TxnResult> {
-    let (ended, result) = oneshot::channel();
-    worker.router.coordinator.do_send(Begin(vec![Start { work, ended, period }]));
-    result.await.map_err(|_| stopping())
+    /// Returns the client's command behind an operation. Returns `None` for a part of a command, and
+    /// for an internal operation or a program.
+    fn command_of(&self, op: &Op<'_>) -> Option<(&'static Spec, ArgvBuf)> {
+        let (spec, _) = spec::by_code(op.head.code)?;
+        let args = std::iter::once(spec.name.as_bytes()).chain(op.args.iter());
+        (!self.is_partial && !spec.is_internal()).then(|| (spec, args.collect()))
+    }
+
+    /// Runs the operation at index `first`, which no single partition can run, and returns its
+    /// reply. If a script has needed locks, the following ones probably do too, so they run with it.
+    async fn run_as_transaction(
+        &self,
+        batch: &Batch,
+        first: usize,
+        redirect: &Redirect<'_>,
+    ) -> io::Result<Replies> {
+        let op = batch.op(first);
+        if let Some(caller) = self.caller.as_ref().filter(|_| is_call(op.head)) {
+            let is_waiting_script = |index: &usize| {
+                is_call(batch.head(*index))
+                    && !is_transaction(&batch.op(*index))
+                    && !matches!(redirect.result(*index), OpResult::Answered(_))
+            };
+            let (count, mut programs) =
+                ((first..batch.len()).take_while(is_waiting_script).count(), Batch::new());
+            (first..first + count.max(1)).for_each(|index| programs.push_op(&batch.op(index)));
+            return caller.run(programs, self.allowance, self.period, &self.worker).await;
+        }
+        let Some((spec, args)) = self.command_of(&op) else {
+            let mut replies = Replies::default();
+            Redis::refuse(&Refusal::Replaced, &mut replies.bytes);
+            replies.end();
+            return Ok(replies);
+        };
+        let command = Keyed::Command { spec, args, table: op.head.table, resp3: op.head.resp3 };
+        command.run(self.allowance, self.period, &self.worker).await
+    }
 }

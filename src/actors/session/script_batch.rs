@@ -2,7 +2,6 @@
 //! worker thread's Lua evaluator and a Runner. Calls that need the same keys are batched into one
 //! transaction.
 
-use super::retry::{may_plan_again, wait_limits};
 use crate::actors::messages::coordinator::{BeginInteractive, Proceed, TxnEvent};
 use crate::actors::runner::{RunLong, RunnerEvent, RunnerTurns};
 use crate::actors::time_slice::{TimeSlice, answer_script};
@@ -155,7 +154,7 @@ pub(super) async fn run(
         let (sender, events) = mpsc::unbounded_channel();
         let limits = match job.fails_fast() {
             true => WaitLimits::FAIL_FAST,
-            false => budget.remaining(wait_limits(worker)),
+            false => budget.remaining(worker.wait_limits()),
         };
         let begun = Instant::now();
         let mut driver = BatchDriver {
@@ -177,7 +176,7 @@ pub(super) async fn run(
             return Ok(results);
         };
         let TxnResult::Refused(refusal) = &ended else { return Err(ended) };
-        if *refusal == Refusal::Replaced && may_plan_again(first_begun, worker) {
+        if *refusal == Refusal::Replaced && worker.may_plan_again(first_begun) {
             match watched.iter().flatten().any(|(id, _)| place.slot_map.is_replaced(*id)) {
                 true => return Err(TxnResult::Changed),
                 false => continue,

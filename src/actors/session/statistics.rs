@@ -9,6 +9,7 @@ use quorate_batch::{Batch, Replies};
 use quorate_commands::latency::SlowArgs;
 use quorate_commands::spec::{self, Spec};
 use quorate_commands::{Redis, tracking};
+use quorate_scripting::call::is_call;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -40,9 +41,9 @@ impl Recorder<'_> {
         if state.reads.writing {
             confirm_writes(worker, state.client.id, batch, replies);
         }
-        let Some(first) = batch.heads().next().and_then(|head| spec::by_code(head.code)) else {
-            return;
-        };
+        // The Session records the duration of programs at the end of their round.
+        let first = batch.heads().next().filter(|head| !is_call(*head));
+        let Some(first) = first.and_then(|head| spec::by_code(head.code)) else { return };
         worker.slow.record(took, Some(first.0), &state.client, || {
             let op = batch.op(0);
             let name = spec::full_name(first.0);
@@ -69,6 +70,7 @@ impl Recorder<'_> {
         let took = begun.elapsed();
         let class = match spec.is_exec() || spec.data().is_some() {
             true => CommandClass::Transaction,
+            false if spec.callee().is_some() => CommandClass::Script,
             false => CommandClass::Other,
         };
         worker.statistics.record_time(spec, class, took);

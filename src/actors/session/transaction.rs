@@ -1,19 +1,19 @@
-//! `MULTI`, `EXEC` and `WATCH`, and the conversion of transaction results to replies.
+//! The commands that control a connection's transaction: `MULTI`, `EXEC`, `DISCARD` and `WATCH`.
 
-use super::next::Barrier;
-use super::outcome::write_result;
-use super::retry::{begin, may_plan_again, send};
-use super::{Session, State, node_query, place};
+use super::outcome::stopping;
+use super::retry::send;
+use super::{Session, State, node_query};
+use crate::actors::messages::coordinator::{Begin, Start};
 use crate::actors::worker::WorkerState;
-use quorate_batch::Replies;
 use quorate_batch::refusal::Refusal;
 use quorate_commands::argv::Argv;
 use quorate_commands::refusal_text;
 use quorate_commands::reply::Reply;
 use quorate_commands::spec::{Control, NO_MULTI, Spec};
-use quorate_commands::transaction::{Counts, Exec, ExecReplyPlan, Queue, Step};
+use quorate_commands::transaction::Queue;
 use quorate_txn::protocol::{TxnRequest, TxnResult};
 use std::io;
+use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 impl Session {
@@ -22,61 +22,12 @@ impl Session {
         self.worker.hot_keys.sample_transaction(&work);
         work.allowance = self.executor.allowance.reply_per_part(work.parts.len());
         let period = self.executor.period();
-        self.executor.transact(work, async |work| begin(&self.worker, work, period).await).await
-    }
-
-    /// Runs an `EXEC` and appends its reply.
-    pub(super) async fn exec(
-        &mut self,
-        mut work: TxnRequest,
-        mut script: ExecReplyPlan,
-        out: &mut Vec<u8>,
-    ) -> io::Result<()> {
-        self.state.info_changed = true;
-        let begun = Instant::now();
-        let ended = loop {
-            let ended = if work.parts.is_empty() {
-                TxnResult::Done(Vec::new())
-            } else {
-                self.coordinate(work).await?
-            };
-            if ended != TxnResult::Refused(Refusal::Replaced)
-                || !may_plan_again(begun, &self.worker)
-            {
-                break ended;
-            }
-            let State { client, watching, .. } = &self.state;
-            if watching.watched().any(|(id, _)| self.worker.setup.slot_map.is_replaced(id)) {
-                break TxnResult::Changed;
-            }
-            match std::mem::take(&mut script.queue).plan(
-                client,
-                &self.worker.node.stats(),
-                watching,
-                &place(client, &self.worker),
-            ) {
-                Exec::Run(again, plan) => (work, script) = (again, plan),
-                Exec::Rejected(_) => break ended,
-            }
+        let begin = async |work| {
+            let (ended, result) = oneshot::channel();
+            self.worker.router.coordinator.do_send(Begin(vec![Start { work, ended, period }]));
+            result.await.map_err(|_| stopping())
         };
-        forget_watched(&mut self.state, &self.worker);
-        if let TxnResult::Done(replies) = ended {
-            Reply::new(out, self.state.client.resp3).array(script.steps.len());
-            let mut counts = Counts::default();
-            for step in &script.steps {
-                let (resp3, start) = (self.state.client.resp3, out.len());
-                step.merge(&replies, &mut counts, &mut Reply::new(out, resp3));
-                if let Step::Deferred(spec, argv_buf) = step {
-                    self.serve_later(spec, argv_buf.argv(), out).await?;
-                    // Check after each step, because a single reply may list every key.
-                    self.charge(2 * out.capacity())?;
-                }
-                self.state.audited.note_step(&out[start..]);
-            }
-        } else {
-            write_exec_result(ended, &mut Reply::new(out, self.state.client.resp3), |_, _| {});
-        }
-        Ok(())
+        self.executor.transact(work, begin).await
     }
 }
 
@@ -125,15 +76,14 @@ pub(super) fn enqueue(
     }
 }
 
-/// Handles `MULTI`, `EXEC`, `DISCARD` and `UNWATCH`, and a `WATCH` inside `MULTI`. Returns a
-/// barrier if the command must wait for earlier replies, and otherwise writes its reply.
+/// Handles `MULTI`, `EXEC`, `DISCARD` and `UNWATCH`, and a `WATCH` inside `MULTI`. Returns the
+/// queue that an `EXEC` must run, and otherwise writes the command's reply.
 pub(super) fn control_transaction(
     control: Control,
     state: &mut State,
     worker: &WorkerState,
     reply: &mut Reply<'_>,
-) -> Option<Barrier> {
-    let place = place(&state.client, worker);
+) -> Option<Queue> {
     match control {
         Control::Multi if state.queue.is_some() => reply.error("ERR MULTI calls can not be nested"),
         Control::Multi => {
@@ -157,45 +107,18 @@ pub(super) fn control_transaction(
                 reply.error("ERR EXEC without MULTI");
                 return None;
             };
+            if let Err(error) = queue.check() {
+                forget_watched(state, worker);
+                reply.error(&error);
+                return None;
+            }
+            state.info_changed = true;
             state.client.micros = worker.clock.micros(Instant::now());
             queue.record_writes(&mut state.client);
             state.watching.invalidate_closed(&*worker.closed_at.borrow());
             queue.audit(state.client.table, &mut state.audited.actions);
-            if queue.calls_scripts() {
-                return Some(Barrier::ScriptedExec(queue));
-            }
-            match queue.plan(&state.client, &worker.node.stats(), &state.watching, &place) {
-                // The watched keys are cleared after execution.
-                Exec::Run(work, script) => return Some(Barrier::Exec(work, script)),
-                Exec::Rejected(error) => {
-                    state.audited.actions.clear();
-                    forget_watched(state, worker);
-                    reply.error(&error);
-                }
-            }
+            return Some(queue);
         }
     }
     None
-}
-
-/// Writes the reply for the result of an `EXEC`. Memory and cost limits produce `EXECABORT`.
-pub(super) fn write_exec_result(
-    ended: TxnResult,
-    reply: &mut Reply<'_>,
-    done: impl FnOnce(Vec<Replies>, &mut Reply<'_>),
-) {
-    if let TxnResult::Refused(
-        refusal @ (Refusal::OutOfMemory
-        | Refusal::MemoryAlarm
-        | Refusal::DiskAlarm
-        | Refusal::ReadOnly
-        | Refusal::Loading
-        | Refusal::Exhausted
-        | Refusal::CostLimit),
-    ) = &ended
-    {
-        let reason = refusal_text(refusal);
-        return reply.error(&format!("EXECABORT Transaction discarded because of: {reason}"));
-    }
-    write_result(ended, reply, done);
 }

@@ -4,8 +4,9 @@ use crate::actors::messages::report::SessionStats;
 use crate::metrics::{CommandClass, CommandTimings, Counters, ErrorCounts};
 use quorate_batch::{Batch, OpCode, Replies};
 use quorate_commands::settings::Settings;
-use quorate_commands::spec::{self, Spec, WRITE};
+use quorate_commands::spec::{self, SCRIPTING, Spec, WRITE};
 use quorate_commands::stats::CommandStats;
+use quorate_scripting::call::is_call;
 use quorate_scripting::tally::CommandTally;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -199,20 +200,31 @@ impl Statistics {
     /// Records the time and errors of a batch's answered operations. `took` is divided evenly
     /// among them, because a clock read costs more than many operations do. Each operation counts
     /// with the whole of `waited`, because the replies are returned together.
+    ///
+    /// Programs are skipped, because their opcode does not tell which command the client has sent.
     pub fn note_batch(&self, took: Duration, waited: Duration, batch: &Batch, replies: &Replies) {
         let each = took.as_nanos() as u64 / replies.len().max(1) as u64;
         let mut all = self.data_calls.borrow_mut();
         // Consecutive operations usually have the same opcode, and are then recorded together.
         let (mut code, mut count, mut start) = (OpCode(0), 0, 0);
-        let mut writes = 0;
+        let (mut reads, mut writes) = (0, 0);
+        let mut record = |all: &mut [CommandStats], code: OpCode, count| match spec::by_code(code)
+            .map(|(spec, _)| spec.flags)
+        {
+            Some(flags) if count > 0 && flags & SCRIPTING == 0 => {
+                self.add_time(all.get_mut(usize::from(code.0)), each, count);
+                *if flags & WRITE != 0 { &mut writes } else { &mut reads } += count;
+            }
+            _ => {}
+        };
         for (head, &end) in batch.heads().zip(&replies.ends) {
             if head.code != code {
-                self.add_time(all.get_mut(usize::from(code.0)), each, count);
-                writes += count_writes(code, count);
+                record(&mut all, code, count);
                 (code, count) = (head.code, 0);
             }
             count += 1;
             if replies.bytes.get(start) == Some(&b'-')
+                && !is_call(head)
                 && let Some(reply @ [_, ..]) = replies.bytes.get(start..end as usize)
             {
                 all.get_mut(usize::from(code.0)).into_iter().for_each(|calls| calls.failed += 1);
@@ -220,10 +232,9 @@ impl Statistics {
             }
             start = end as usize;
         }
-        self.add_time(all.get_mut(usize::from(code.0)), each, count);
-        writes += count_writes(code, count);
+        record(&mut all, code, count);
         self.record_wait(CommandClass::Write, waited, writes);
-        self.record_wait(CommandClass::Read, waited, replies.len() as u64 - writes);
+        self.record_wait(CommandClass::Read, waited, reads);
     }
 
     /// Records `count` calls that each took `nanos` nanoseconds.
@@ -235,11 +246,4 @@ impl Statistics {
             calls.durations.record(nanos, count);
         }
     }
-}
-
-/// Returns how many of `count` operations with this opcode may write: all or none.
-#[inline]
-fn count_writes(code: OpCode, count: u64) -> u64 {
-    let is_write = || spec::by_code(code).is_some_and(|(spec, _)| spec.flags & WRITE != 0);
-    if count > 0 && is_write() { count } else { 0 }
 }

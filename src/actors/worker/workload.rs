@@ -20,6 +20,8 @@ use quorate_console::text::{escape, prefix};
 use quorate_console::workload::{
     ClientSummary, KEY_BYTES_MAX, KeyPrefix, KeySketch, NodeWorkload, SlowCommand, TableLoad,
 };
+use quorate_scripting::call::is_call;
+use quorate_scripting::transaction;
 use quorate_txn::protocol::TxnRequest;
 use std::cell::RefCell;
 
@@ -35,6 +37,9 @@ pub struct HotKeys {
 }
 
 fn visit_op(op: &Op<'_>, visit: &mut dyn FnMut(TableIndex, &[u8], bool)) {
+    if is_call(op.head) {
+        return transaction::visit_keys(op, visit);
+    }
     let writes = spec::by_code(op.head.code).is_some_and(|(spec, _)| spec.flags & WRITE != 0);
     Redis::keys(op, &mut |table, key| visit(table, key, writes));
 }
@@ -117,26 +122,13 @@ impl HotKeys {
         });
     }
 
-    /// Samples the keys of `count` requests, which `request` returns by index. The keys of a script
-    /// are those that it declares.
-    #[inline]
-    pub fn sample_requests<'a>(
-        &self,
-        table: TableIndex,
-        count: usize,
-        request: impl Fn(usize) -> (&'a Spec, Argv<'a>),
-    ) {
-        self.observe(count, |index, visit| {
-            let (spec, argv) = request(index);
-            visit_keys(spec, argv, &mut |key| visit(table, key, spec.may_write()));
-        });
-    }
-
     /// Samples the keys of one request.
     // Inlining would make the Session store every request's arguments on the stack.
     #[inline(never)]
     pub fn sample_request(&self, table: TableIndex, spec: &Spec, argv: Argv<'_>) {
-        self.sample_requests(table, 1, |_| (spec, argv));
+        self.observe(1, |_, visit| {
+            visit_keys(spec, argv, &mut |key| visit(table, key, spec.may_write()));
+        });
     }
 }
 

@@ -226,6 +226,39 @@ fn pipeline_of_scripts_and_commands_needs_one_round() {
     }
 }
 
+#[test]
+fn pipeline_of_transactions_on_one_key_needs_one_round() {
+    for node in [1, 2] {
+        setup().timing(|timing| timing.disk_ms = 0).run(|cluster| {
+            let (mut client, mut other) = (cluster.connect(node), cluster.connect(1));
+            assert_eq!(client.call("SET n 0"), "OK");
+            let _writer = write_without_commit(cluster, &["SET b 1"]);
+            client.send_all(&["MULTI", "INCR n", "EXPIRE n 60", "EXEC"].repeat(100));
+            cluster.advance(ms(20));
+            // All of the pipeline has run before this, although nothing has committed.
+            other.send("INCR n");
+            cluster.advance(ms(20));
+            allow_commit(cluster);
+            for count in 1..=100 {
+                assert_eq!([(); 4].map(|()| client.reply())[3], format!("[{count} 1]"));
+            }
+            assert_eq!(other.reply(), "101");
+        });
+    }
+}
+
+#[test]
+fn table_reads_in_a_transaction_see_its_earlier_writes() {
+    for partitions in [1, 3] {
+        Setup::new().with(&format!("partitions: {partitions}")).run(|cluster| {
+            let reads = ["KEYS *", "DBSIZE", "RANDOMKEY"];
+            let lines = [&["MULTI", "SET a 1"][..], &reads, &["DEL a"], &reads, &["EXEC"]].concat();
+            let replies = cluster.connect(2).pipeline(&lines);
+            assert_eq!(replies[9], r#"[OK ["a"] 1 "a" 1 [] 0 nil]"#);
+        });
+    }
+}
+
 /// If the script ran while the `APPEND` before it waits, it would run again when that is
 /// redirected.
 #[test]

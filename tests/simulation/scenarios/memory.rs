@@ -54,6 +54,17 @@ fn copies_of_a_collection_cannot_pass_the_limit() {
 }
 
 #[test]
+fn transaction_cannot_pass_the_limit_by_ending_with_a_command_that_adds_nothing() {
+    on_small_nodes(|cluster| {
+        let mut client = cluster.connect(2);
+        assert_eq!(client.call("CONFIG SET maxmemory 1mb"), "OK");
+        cluster.advance(Duration::from_secs(1));
+        assert_has(&client.exec(&["SETRANGE k 4000000 x", "EXPIRE k 60"]), FULL);
+        assert_eq!(client.call("DBSIZE"), "0");
+    });
+}
+
+#[test]
 fn full_queue_drains() {
     on_small_nodes(|cluster| {
         let mut client = cluster.connect(2);

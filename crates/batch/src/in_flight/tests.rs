@@ -154,9 +154,13 @@ impl InFlightHarness {
                 _ => None,
             })
             .collect();
-        in_flight.seal::<Toy>(hasher, |number, keys| {
-            let known = |key: &u8| pipeline_key(hasher, TableIndex::default(), &[*key]);
-            keys.extend(transactions[number].iter().map(known));
+        in_flight.seal(&|command, keys| match command {
+            Keyed::Op(op) => op_keys::<Toy>(&op, hasher, keys),
+            Keyed::Transaction(number) => {
+                let known = |key: &u8| pipeline_key(hasher, TableIndex::default(), &[*key]);
+                keys.extend(transactions[number].iter().map(known));
+                true
+            }
         });
         in_flight.set_allowance(ALLOWANCE);
         let count = sent.len();

@@ -4,7 +4,7 @@ use proptest::prelude::*;
 /// A command as the client sent it.
 #[derive(Clone, Debug)]
 struct ModelCommand {
-    queue: Option<u16>,
+    queue: Option<u64>,
     /// The command's keys, or `None` if the command is exclusive.
     keys: Option<Vec<u64>>,
 }
@@ -24,7 +24,7 @@ fn push(pipeline: &mut Pipeline, model_command: &ModelCommand) -> u32 {
 fn model_command() -> impl Strategy<Value = ModelCommand> {
     let keys = prop::collection::vec(0..6u64, 0..4);
     let keys = prop_oneof![9 => keys.prop_map(Some), 1 => Just(None)];
-    (prop::option::of(0..2u16), keys).prop_map(|(queue, keys)| ModelCommand { queue, keys })
+    (prop::option::of(0..2u64), keys).prop_map(|(queue, keys)| ModelCommand { queue, keys })
 }
 
 /// Returns whether `later` may start while `earlier` is in state `progress`.

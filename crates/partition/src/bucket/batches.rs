@@ -45,6 +45,8 @@ pub(super) struct BatchRun {
     pub(super) parked: Parked,
     /// The number of replies that wait for the log or a lock.
     pub(super) holes: usize,
+    /// Whether an operation has yet to run, after a wait for a lock or for the log.
+    pub(super) has_waiting_op: bool,
     /// The estimated size in bytes of the replies that are not computed yet.
     late: usize,
     /// The most bytes by which one of the waiting writes may enlarge a value.
@@ -53,7 +55,7 @@ pub(super) struct BatchRun {
     cost: usize,
     /// The requester's limit on the replies in bytes, and the lower of that and the Bucket's limit.
     allowance: usize,
-    bytes_max: usize,
+    pub(super) bytes_max: usize,
     /// Whether the operations that add data need a check before they run.
     is_checked: bool,
 }
@@ -63,6 +65,7 @@ impl BatchRun {
     #[inline]
     fn expect_reply<M: StateMachine>(&mut self, partition: &Partition<M>, op: &Op<'_>) {
         self.holes += 1;
+        self.has_waiting_op = true;
         if M::returns_values(op) {
             let held = value_bytes::<M>(partition.replica().tables(), op);
             self.late = self.late.saturating_add(held).saturating_add(self.growth);
@@ -104,6 +107,7 @@ impl<M: StateMachine> Bucket<M> {
         BatchRun {
             parked: self.parking.next(),
             holes: 0,
+            has_waiting_op: false,
             late: 0,
             growth: 0,
             cost: 0,

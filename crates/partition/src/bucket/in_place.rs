@@ -1,19 +1,20 @@
-//! Execution of a batch of scripts directly on the leader of their keys. Nothing else runs on the
-//! worker thread meanwhile, so the scripts need no locks and no two-phase commit.
+//! Execution of programs directly on the leader of their keys. A *program* is a script or a
+//! `MULTI`. Nothing else runs on the worker thread meanwhile, so it needs no locks and no two-phase
+//! commit.
 //!
-//! A script's writes must take effect atomically, which entries in two logs would not. A batch may
+//! A program's writes must take effect atomically, which entries in two logs would not. It may
 //! therefore use only one of the following:
 //!
-//! - Any of the thread's partitions that have no log. A script's writes are final when it ends.
-//! - The partition that the batch was sent to, if it has a log. A script's writes go into one
-//!   entry, and its reply waits for the commit.
+//! - Any of the thread's partitions that have no log. Its writes are final when it ends.
+//! - The partition that it was sent to, if that has a log. Its writes go into one entry, and its
+//!   reply waits for the commit.
 //!
-//! A script *opens* each key before using it. Opening fails if the key breaks this rule, is locked,
-//! or has its leader elsewhere, among other reasons. The script is then abandoned without any
-//! effect.
+//! A program *opens* each key before using it. Opening fails if the key breaks this rule, is
+//! locked, or has its leader elsewhere, among other reasons. The program is then abandoned without
+//! any effect.
 //!
-//! The batch may also contain ordinary operations on the partition with the log. They run between
-//! the scripts, so a pipeline such as `SET`, `EVAL`, `GET` needs only one entry.
+//! The batch may also contain ordinary operations. They run between the programs, so a pipeline
+//! such as `SET`, `EVAL`, `GET` needs only one entry.
 
 use super::batches::BatchRun;
 use super::{Bucket, Executed, Outbox};
@@ -30,42 +31,41 @@ use quorate_store::key_state::HeldValue;
 use quorate_store::tables::{Access, KeyRef, TableSizes, Tables};
 use quorate_txn::protocol::Watched;
 
-/// Exclusive access to a Bucket while it runs a batch of scripts directly on its partitions,
+/// Exclusive access to a Bucket while it runs a batch with programs directly on its partitions,
 /// without locks or a Coordinator.
 #[derive(Debug)]
 pub struct InPlace<'a, M> {
     bucket: &'a mut Bucket<M>,
     now: Now,
-    /// The partition that the batch was sent to, and the only logged partition that it may use. The
-    /// sending node relies on this when it times out the batch.
-    home: PartitionId,
     run: BatchRun,
-    /// The logged partition that the batch has used. `is_unlogged` is set instead if it has used
-    /// in-memory partitions.
-    logged: Option<PartitionId>,
+    /// The partition that the running program was sent to, and the only logged partition that it
+    /// may use. The sending node relies on this when it times out the batch.
+    home: PartitionId,
+    /// Whether the program has used `home`, or must commit after an earlier operation of its batch
+    /// there. `is_unlogged` is set instead if it has used in-memory partitions.
+    is_logged: bool,
     is_unlogged: bool,
-    /// Whether the batch has read or made an uncommitted write. If so, even the replies of
-    /// read-only scripts are held.
+    /// Whether the program follows, has read or has made an uncommitted write. If so, its reply is
+    /// held even if it only reads.
     is_ahead: bool,
-    /// The timestamp of the running script. A partition whose clock differs cannot be opened.
+    /// The timestamp of the running program. A partition whose clock differs cannot be opened.
     timestamp: Option<Millis>,
-    /// The state of `home` before the running script, if the script has access to its tables.
+    /// The state of `home` before the running program, if the program has access to its tables.
     before: Option<TentativeWrite>,
-    /// Whether the running script must work on copies, because a `WATCH` guards it.
+    /// Whether the running program must work on copies, because a `WATCH` guards it.
     is_watching: bool,
 }
 
 impl<M: StateMachine> Bucket<M> {
-    /// Starts a batch of scripts that was sent to the partition `home`. `replies` is the batch's
-    /// empty buffer.
-    pub fn in_place(&mut self, home: PartitionId, replies: &Replies, now: Now) -> InPlace<'_, M> {
+    /// Starts a batch that contains programs. `replies` is the batch's empty buffer.
+    pub fn in_place(&mut self, replies: &Replies, now: Now) -> InPlace<'_, M> {
         let run = self.begin_batch(replies);
         InPlace {
             bucket: self,
             now,
-            home,
             run,
-            logged: None,
+            home: PartitionId(0),
+            is_logged: false,
             is_unlogged: false,
             is_ahead: false,
             timestamp: None,
@@ -77,23 +77,28 @@ impl<M: StateMachine> Bucket<M> {
 
 impl<M: StateMachine> InPlace<'_, M> {
     /// Runs an ordinary operation and appends its reply. Returns whether the batch may continue.
-    ///
-    /// An operation that would have to wait for a lock or a leader ends the batch unanswered. The
-    /// sender repeats everything from the first unanswered request on, so no later one may take
-    /// effect.
     pub fn execute(&mut self, op: &Op<'_>, replies: &mut Replies, out: &mut Outbox) -> bool {
-        let is_ready = |home: &Partition<M>| {
-            home.local.kind.executes_ahead()
-                && home.locks().is_some_and(|locks| !locks.blocks::<M>(op))
-        };
-        if op.head.partition != self.home || !self.bucket.partition(self.home).is_some_and(is_ready)
-        {
-            return false;
-        }
-        let may_continue = self.bucket.execute_next(&mut self.run, op, replies, self.now, out);
-        self.logged = Some(self.home);
-        self.is_ahead |= self.run.holes > 0;
-        may_continue
+        self.bucket.execute_next(&mut self.run, op, replies, self.now, out)
+    }
+
+    /// Returns whether this Bucket leads a partition, and serves its keys.
+    pub fn leads(&self, id: PartitionId) -> bool {
+        self.bucket.partition(id).is_some_and(|partition| partition.locks().is_some())
+    }
+
+    /// Starts the batch's next program, which was sent to the partition `home`.
+    ///
+    /// Returns false if an earlier operation waits for a lock or needs another leader. The batch
+    /// must then stop, because the program could overtake that operation.
+    #[inline]
+    pub fn begin(&mut self, home: PartitionId, replies: &Replies) -> bool {
+        let waiter = OpWaiter { parked: self.run.parked, index: replies.len() as u32 };
+        let follows_held = self.run.holes > 0
+            && (self.bucket.partition(home).and_then(Partition::pipeline))
+                .is_some_and(|log| log.holds_batch_of(waiter));
+        (self.home, self.is_unlogged) = (home, false);
+        (self.is_logged, self.is_ahead) = (follows_held, follows_held);
+        !self.run.has_waiting_op && replies.not_leader.is_empty()
     }
 
     /// Returns whether a watched key is unchanged since its `WATCH`, or `None` if the key cannot be
@@ -114,7 +119,7 @@ impl<M: StateMachine> InPlace<'_, M> {
         )
     }
 
-    /// Completes the script at position `index` in the batch. `effects` are its writes, which are
+    /// Completes the program at position `index` in the batch. `effects` are its writes, which are
     /// executed now unless they `have_run` on the tables already.
     ///
     /// In a partition with a log, the reply waits for a commit, unless the batch has only read
@@ -125,7 +130,7 @@ impl<M: StateMachine> InPlace<'_, M> {
         self.partition(self.home).into_iter().for_each(|home| home.operations += 1);
         for op in effects.iter() {
             let Some(Partition { local, .. }) = self.bucket.partition_mut(op.head.partition) else {
-                unreachable!("a script writes only to partitions that it has opened");
+                unreachable!("a program writes only to partitions that it has opened");
             };
             let timestamp = local.timestamp(now);
             match local.kind.pipeline_mut().filter(|_| have_run) {
@@ -133,9 +138,11 @@ impl<M: StateMachine> InPlace<'_, M> {
                 None => self.is_ahead |= local.write(&op, timestamp, &mut Vec::new()),
             }
         }
-        let Some(id) = self.logged else { return };
-        self.bucket.partitions.mark_dirty(id);
-        let partition = self.bucket.partitions.listed(id);
+        if !self.is_logged {
+            return;
+        }
+        self.bucket.partitions.mark_dirty(self.home);
+        let partition = self.bucket.partitions.listed(self.home);
         self.is_ahead |= partition.remove_expired(now) || have_run && !effects.is_empty();
         if self.is_ahead || !partition.local.has_lease(now) {
             let waiter = OpWaiter { parked: self.run.parked, index: index as u32 };
@@ -145,7 +152,7 @@ impl<M: StateMachine> InPlace<'_, M> {
         }
     }
 
-    /// Ends the running script's access to the tables, and undoes its changes unless they are
+    /// Ends the running program's access to the tables, and undoes its changes unless they are
     /// `kept`. Returns the index of its first keyspace event.
     #[inline]
     fn close_tables(&mut self, kept: bool) -> Option<usize> {
@@ -156,10 +163,10 @@ impl<M: StateMachine> InPlace<'_, M> {
         attempt.first_event
     }
 
-    /// Checks that the running script's writes fit in the memory budget.
+    /// Checks that the running program's writes fit in the memory budget.
     ///
     /// `sent` is the size of the write commands in bytes, or `None` if they add no data. If the
-    /// script ran on copies of its keys, `on_copies` is called for the growth of each table.
+    /// program ran on copies of its keys, `on_copies` is called for the growth of each table.
     ///
     /// # Errors
     /// Returns the reason if the writes do not fit. The caller must then commit none of them.
@@ -187,13 +194,18 @@ impl<M: StateMachine> InPlace<'_, M> {
         self.bucket.memory.budget.needs_measurement()
     }
 
-    /// Returns the size of a batch's replies above which the remaining scripts are left for the
+    /// Returns the size of a batch's replies above which the remaining programs are left for the
     /// sender to resubmit.
     pub fn reply_bytes_max(&self) -> usize {
         self.bucket.reply_bytes_max
     }
 
-    /// Finishes the batch with the replies of the scripts that ran, and parks it if any reply waits
+    /// Like [`InPlace::reply_bytes_max`], but also within the sender's allowance.
+    pub fn allowed_bytes(&self) -> usize {
+        self.run.bytes_max
+    }
+
+    /// Finishes the batch with the replies of the programs that ran, and parks it if any reply waits
     /// for the log.
     pub fn end(mut self, batch: Batch, replies: Replies) -> Executed {
         self.close_tables(false);
@@ -210,7 +222,7 @@ impl<M: StateMachine> KeySource for InPlace<'_, M> {
         let partition = self.bucket.partitions.get_mut(id)?;
         let is_logged = partition.pipeline().is_some();
         let is_one_step =
-            if is_logged { id == self.home && !self.is_unlogged } else { self.logged.is_none() };
+            if is_logged { id == self.home && !self.is_unlogged } else { !self.is_logged };
         if !is_one_step
             || partition.replica().tables().restrictions.limit_clients()
             || partition.locks()?.is_locked(key.table, key.name)
@@ -219,7 +231,7 @@ impl<M: StateMachine> KeySource for InPlace<'_, M> {
         }
         let is_uncommitted = partition.local.replica.tables_mut().undo.affects(key.table, key.hash);
         self.is_ahead |= is_uncommitted && enabled(Rule::ScriptsWaitForEarlierWrites);
-        (self.logged, self.is_unlogged) = (is_logged.then_some(id), !is_logged);
+        (self.is_logged, self.is_unlogged) = (is_logged, !is_logged);
         let timestamp = partition.local.timestamp(self.now);
         (*self.timestamp.get_or_insert(timestamp) == timestamp).then_some(timestamp)
     }

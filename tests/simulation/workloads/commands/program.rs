@@ -126,6 +126,18 @@ impl Program {
         self.commands.iter().any(|command| command.spec.has(WRITE))
     }
 
+    /// Returns whether a command such as `KEYS` takes effect at the same instant as the others.
+    /// Beside `SWAPDB`, a transaction runs it after the commit.
+    pub fn reads_tables_in_order(&self) -> bool {
+        match self.form {
+            Form::Alone => false,
+            Form::Script | Form::Scripted => true,
+            Form::Transaction | Form::Watched => {
+                self.commands.iter().all(|command| command.spec.name != "swapdb")
+            }
+        }
+    }
+
     /// Returns whether a `SELECT` precedes the command with this index inside the program.
     fn selects_before(&self, at: usize) -> bool {
         at > 0 && self.commands[at].table != self.commands[at - 1].table

@@ -185,12 +185,12 @@ impl Round {
 
     /// Returns whether a command's reply shows one instant of a predictable table.
     ///
-    /// Outside scripts, `DBSIZE` and `KEYS` visit the partitions in turn, and may run after their
-    /// transaction. They are then compared only if no write can have run meanwhile.
+    /// On their own, `DBSIZE` and `KEYS` visit the partitions in turn. They are then compared only
+    /// if no write can have run meanwhile.
     fn is_compared(&self, event: &Event, command: &Command) -> bool {
         self.tables.contains(&command.table)
             && (command.spec.scope() != Scope::PartitionRead
-                || matches!(event.program.form, Form::Script | Form::Scripted)
+                || event.program.reads_tables_in_order()
                 || !self.events.iter().any(|other| other.program.writes() && event.overlaps(other)))
     }
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 /// A callable script or function.
 #[derive(Clone, Debug)]
-pub struct Program {
+pub struct Script {
     /// The SHA-1 digest of `text`.
     pub sha: Sha,
     /// The source of the script, or of the function's library.
