@@ -86,6 +86,27 @@ fn only_a_changing_undeclared_key_costs_a_locking_round_on_every_call() {
 }
 
 #[test]
+fn script_that_clears_a_prefix_locks_its_keys_by_the_page() {
+    let cluster = Cluster::start();
+    let mut client = cluster.connect(1);
+    for first in (0..40_000).step_by(1000) {
+        let pairs = (first..first + 1000).map(|at| format!(" {}:{at} x", ["old", "new"][at % 2]));
+        assert_eq!(client.call(&format!("MSET{}", String::from_iter(pairs))), "OK");
+    }
+    let script = "local cursor, count = '0', 0
+        repeat
+            local page = redis.call('scan', cursor, 'match', 'old:*')
+            for _, key in ipairs(page[2]) do count = count + redis.call('del', key) end
+            cursor = page[1]
+        until cursor == '0'
+        return count";
+    assert_eq!(eval(&mut client, script, &[], &[]), "20000");
+    assert_eq!(["DBSIZE", "KEYS old:*"].map(|line| client.call(line)), ["20000", "[]"]);
+    let rounds = metric(&cluster, 1, "quorate_script_extra_rounds_total").unwrap();
+    assert!(rounds < 1000, "{rounds} rounds");
+}
+
+#[test]
 fn a_pipeline_keeps_its_order_on_keys_that_are_not_declared() {
     for cluster in [Cluster::start(), Cluster::start_in_memory()] {
         let mut client = cluster.connect(1);

@@ -79,9 +79,12 @@ pub trait KeySource {
         None
     }
 
-    /// Returns the changes made to a table by earlier commands of the same transaction.
-    /// [`KeySource::read_table`] does not reflect them.
-    fn changes(&self, _: TableIndex) -> TableChanges {
+    /// Announces the keys of a `SCAN` page, which the run is likely to open in this order.
+    fn expect(&mut self, _: &mut dyn Iterator<Item = (PartitionId, KeyRef<'_>)>) {}
+
+    /// Returns the changes made to a table by earlier commands of the same transaction, for all keys
+    /// or only for those in `among`. [`KeySource::read_table`] does not reflect them.
+    fn changes(&self, _: TableIndex, _among: Option<&[KeyRef<'_>]>) -> TableChanges {
         TableChanges::default()
     }
 }

@@ -69,6 +69,7 @@ mod in_place;
 pub mod job;
 pub mod libraries;
 mod locked_keys;
+mod read_ahead;
 pub mod route;
 pub mod schedule;
 pub mod script;

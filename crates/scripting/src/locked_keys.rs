@@ -8,6 +8,7 @@
 //!
 //! The assumption may be wrong, so all results of a speculative run are discarded.
 
+use crate::read_ahead::ReadAhead;
 use hashbrown::HashTable;
 use quorate_base::ids::{Millis, PartitionId, TABLES, TableIndex};
 use quorate_batch::source::{KeyChange, KeySource, TableChanges};
@@ -24,7 +25,7 @@ use std::collections::BTreeMap;
 /// between them. If the reads span this long or longer, the keys are read again.
 const SNAPSHOT_WINDOW_MS: u64 = 50;
 
-/// A callback that locks and reads keys while the run blocks. It returns `None` if the run must
+/// A callback that locks and reads keys or tables while the run blocks. It returns `None` if the run must
 /// abort.
 pub(crate) type KeyFetch<'a> =
     dyn FnMut(BTreeMap<PartitionId, TxnPart>) -> Option<Vec<LockedRead>> + 'a;
@@ -86,6 +87,7 @@ pub(super) struct LockedKeys {
     /// The indices of the keys that the current run has accessed, from which undeclared keys are
     /// predicted for later calls.
     opened: Vec<usize>,
+    read_ahead: ReadAhead,
 }
 
 #[derive(Clone, Debug)]
@@ -133,6 +135,7 @@ impl LockedKeys {
             name_bytes: 0,
             bytes_max,
             opened: Vec::new(),
+            read_ahead: ReadAhead::default(),
         }
     }
 
@@ -271,17 +274,43 @@ impl LockedKeys {
     pub(super) fn take_missing(&mut self) -> BTreeMap<PartitionId, TxnPart> {
         self.guessed.drain(..).for_each(|at| self.keys[at].guess = None);
         self.opened.clear();
-        let missing = std::mem::take(&mut self.missing);
+        let missing = self.take_request();
         // The placeholders for missing keys are at the end of `keys`.
         let lock_requests = missing.values().flat_map(|part| &part.locks);
         let held = self.keys.len()
             - lock_requests.filter(|lock_request| lock_request.key != LockKey::Whole).count();
         self.name_bytes -= self.keys.drain(held..).map(|key| key.name.len()).sum::<usize>();
         self.index.retain(|at| *at < held);
+        missing
+    }
+
+    /// Returns the requests for everything that is missing, and remembers their table reads.
+    fn take_request(&mut self) -> BTreeMap<PartitionId, TxnPart> {
+        let missing = std::mem::take(&mut self.missing);
         let reads = missing.iter().filter(|(_, part)| !part.batch.is_empty());
         self.pending_table_reads =
             reads.map(|(partition, part)| (*partition, part.batch.clone())).collect();
         missing
+    }
+
+    /// Blocks until everything that is missing has been read. Returns `None` if the run must abort.
+    fn fetch(&mut self, fetch: &mut KeyFetch<'_>) -> Option<()> {
+        let shown = fetch(self.take_request())?;
+        self.add_round(shown, true);
+        Some(())
+    }
+
+    /// Requests the keys that follow a missing one in the last `SCAN` page, as far as the limits on
+    /// keys allow.
+    fn add_following(&mut self, key: KeyRef<'_>) {
+        let mut read_ahead = std::mem::take(&mut self.read_ahead);
+        let room = SCRIPT_KEYS_MAX - self.keys.len() - 1;
+        for (partition, key) in read_ahead.after_miss(key).take(room) {
+            if self.find(key).is_none() {
+                self.add_missing(partition, LockKey::Key(key.table, key.name.to_vec()));
+            }
+        }
+        self.read_ahead = read_ahead;
     }
 
     fn find(&self, key: KeyRef<'_>) -> Option<usize> {
@@ -328,8 +357,8 @@ impl KeySource for LockedKeySource<'_, '_> {
         }
         held.add_missing(partition, LockKey::Key(key.table, key.name.to_vec()));
         if let OnMissingKey::Fetch(fetch) = on_missing {
-            let shown = fetch(std::mem::take(&mut held.missing))?;
-            held.add_round(shown, true);
+            held.add_following(key);
+            held.fetch(fetch)?;
             return held.find(key).map(|at| held.timestamp(at));
         }
         held.add(partition, key, held.latest);
@@ -363,15 +392,30 @@ impl KeySource for LockedKeySource<'_, '_> {
     }
 
     fn read_table(&mut self, op: &Op<'_>) -> Option<&[u8]> {
-        let reply = self.0.table_replies.get(&bytes_of(op));
-        if reply.is_none() {
-            self.0.missing.entry(op.head.partition).or_default().batch.push_op(op);
+        let (LockedKeySource(held, on_missing), read) = (self, bytes_of(op));
+        if !held.table_replies.contains_key(&read) {
+            held.missing.entry(op.head.partition).or_default().batch.push_op(op);
+            if let OnMissingKey::Fetch(fetch) = on_missing {
+                held.fetch(fetch)?;
+            }
         }
-        reply.map(Vec::as_slice)
+        held.table_replies.get(&read).map(Vec::as_slice)
     }
 
-    fn changes(&self, table: TableIndex) -> TableChanges {
-        let keys = self.0.keys.iter().enumerate().filter(|(_, key)| key.table == table);
+    fn expect(&mut self, keys: &mut dyn Iterator<Item = (PartitionId, KeyRef<'_>)>) {
+        // A speculative run finds the same keys by itself.
+        if matches!(self.1, OnMissingKey::Fetch(_)) {
+            self.0.read_ahead.list(keys);
+        }
+    }
+
+    fn changes(&self, table: TableIndex, among: Option<&[KeyRef<'_>]>) -> TableChanges {
+        let places: Vec<usize> = match among {
+            Some(keys) => keys.iter().filter_map(|key| self.0.find(*key)).collect(),
+            None => (0..self.0.keys.len()).collect(),
+        };
+        let keys = places.into_iter().map(|place| (place, &self.0.keys[place]));
+        let keys = keys.filter(|(_, key)| key.table == table);
         let keys = keys.map(|(place, key)| {
             let timestamp = if self.0.is_held { Millis(0) } else { self.0.timestamp(place) };
             let live = key.latest().filter(|held| held.expires.is_none_or(|at| at > timestamp));

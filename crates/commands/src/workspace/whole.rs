@@ -21,11 +21,10 @@ use quorate_batch::source::{KeyChange, KeySource, TableChanges};
 use quorate_batch::{Batch, OpCode, OpHead};
 use quorate_store::glob;
 use quorate_store::number::parse_int;
-use quorate_store::tables::Access;
+use quorate_store::tables::{Access, KeyRef};
 use quorate_store::value::ValueType;
 
-/// The minimum `COUNT` of a `SCAN` in a script. Each page costs a round trip to its partition and a
-/// rerun of the script.
+/// The minimum `COUNT` of a `SCAN` in a script. Each page costs a round trip to its partition.
 const SCAN_COUNT_MIN: i64 = 1_000;
 
 impl Workspace {
@@ -47,7 +46,7 @@ impl Workspace {
             }
             codes::DBSIZE => {
                 let replies = read_partitions(all, code, &[], place, source)?;
-                let TableChanges { is_emptied, keys } = self.changes(place.table, source);
+                let TableChanges { is_emptied, keys } = self.changes(place.table, None, source);
                 let counted: i64 = replies.iter().filter_map(|count| integer_reply(count)).sum();
                 let were = keys.values().filter(|key| key.was_there).count() as i64;
                 let are = keys.values().filter(|key| key.holds.is_some()).count() as i64;
@@ -59,7 +58,7 @@ impl Workspace {
                     reply.raw(error);
                     return Ok(());
                 }
-                let changes = self.changes(place.table, source);
+                let changes = self.changes(place.table, None, source);
                 let wanted = |key: &[u8], _| glob::matches(argv.get(1), key, false);
                 let found = replies.iter().flat_map(|replies| names(replies));
                 list(&corrected(found, &changes, true, wanted), &mut reply);
@@ -67,7 +66,7 @@ impl Workspace {
             codes::RANDOMKEY => {
                 self.rng_state = place.hasher.digest(&self.rng_state.to_le_bytes());
                 let random = self.rng_state.cast_signed().to_string();
-                let changes = self.changes(place.table, source);
+                let changes = self.changes(place.table, None, source);
                 let pick = |replies: Vec<Vec<u8>>| {
                     let found = replies.iter().flat_map(|replies| names(replies));
                     let found = corrected(found, &changes, true, |_, _| true);
@@ -153,21 +152,36 @@ impl Workspace {
                 && option(b"type")
                     .is_none_or(|name| name.eq_ignore_ascii_case(holds.name().as_bytes()))
         };
-        let changes = self.changes(place.table, source);
+        let key_of = |name| KeyRef { table: place.table, hash: place.hasher.hash(name), name };
+        let listed: Vec<KeyRef<'_>> = names(found).map(key_of).collect();
+        let partition_of = |key: &KeyRef<'_>| place.slot_map.partition_of_key(key.table, key.name);
+        source.expect(&mut listed.iter().map(|key| (partition_of(key), *key)));
+        // Keys created by the script are returned with the last page. The other pages need only the
+        // changes of their own keys, so their cost does not grow with the script's earlier writes.
+        let is_last = cursor == b"0";
+        let changes = self.changes(place.table, (!is_last).then_some(&listed), source);
         reply.array(2);
         reply.bulk(cursor);
-        // Keys created by the script are returned with the last page.
-        list(&corrected(names(found), &changes, cursor == b"0", wanted), reply);
+        list(&corrected(names(found), &changes, is_last, wanted), reply);
         Ok(())
     }
 
-    /// Returns the transaction's uncommitted changes to a table.
-    fn changes(&mut self, table: TableIndex, source: &dyn KeySource) -> TableChanges {
-        let mut changes = source.changes(table);
+    /// Returns the transaction's uncommitted changes to a table, or to the keys in `among`.
+    fn changes(
+        &mut self,
+        table: TableIndex,
+        among: Option<&[KeyRef<'_>]>,
+        source: &dyn KeySource,
+    ) -> TableChanges {
+        let mut changes = source.changes(table, among);
         if self.emptied[table.index()] {
             changes = TableChanges { is_emptied: true, ..TableChanges::default() };
         }
-        for at in self.overlay.copies() {
+        let copies: Vec<usize> = match among {
+            Some(keys) => keys.iter().filter_map(|key| self.overlay.find(*key)).collect(),
+            None => self.overlay.copies().collect(),
+        };
+        for at in copies {
             if self.overlay.key(at).table == table {
                 let holds = self.overlay.peek(at).map(|item| item.encoding().value_type());
                 let unknown = KeyChange { was_there: false, holds };
