@@ -61,7 +61,7 @@ nodes:
 # resolved against this file's directory. --data DIR overrides this setting.
 data: ./data
 
-# Strong, replicated tables start with one partition, which splits and merges as the load and the data
+# Strong, durable tables start with one partition, which splits and merges as the load and the data
 # require (docs/operating/partitions.md). To change these in a running cluster, run `admin apply`.
 # splits:
 #   cpu_percent: 80         # CPU usage of a thread at which its partition splits

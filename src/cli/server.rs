@@ -12,8 +12,11 @@ use quorate_tools::output::report;
 use std::path::Path;
 use std::process::ExitCode;
 
-const BUILT_IN: &str =
-    "cluster: standalone\npartitions: 12\nnodes: [{ id: 1, host: 127.0.0.1, client: 6379 }]";
+const BUILT_IN: &str = "cluster: standalone\nnodes: [{ id: 1, host: 127.0.0.1, client: 6379 }]";
+
+/// The setting for a server whose tables cannot split. A cluster's default would be more than the
+/// threads of one machine can use.
+const FIXED_COUNT: &str = "partitions: 12";
 
 /// Each option's name, the name of its value, the setting that it overrides, and its help text.
 /// `--dir` has no setting, because the path also depends on the port.
@@ -145,7 +148,11 @@ fn configure(matches: &ArgMatches, mut environment: Environment) -> Result<Confi
             None => {}
         }
     }
-    let mut config = Config::parse_in("built-in configuration", BUILT_IN, &environment)?;
+    let parse = |text: &str| Config::parse_in("built-in configuration", text, &environment);
+    let mut config = parse(BUILT_IN)?;
+    if !config.classes().iter().any(|class| class.is_elastic()) {
+        config = parse(&format!("{BUILT_IN}\n{FIXED_COUNT}"))?;
+    }
     if let (Some(dir), [node]) = (dir, config.nodes()) {
         config.data = Path::new(&dir).join(format!("quorate-{}", node.client));
     }

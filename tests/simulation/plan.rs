@@ -136,7 +136,7 @@ impl Plan {
         };
         let segment_bytes = pick(rng, &[16 << 10, 64 << 10, 1 << 20]);
         let workloads = match &overrides.workloads[..] {
-            [] => workloads::choose(&mut loads, &shape),
+            [] => workloads::choose(&mut loads),
             chosen => chosen.to_vec(),
         };
         let tables = workloads::tables(&workloads, &mut loads, &shape);

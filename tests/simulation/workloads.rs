@@ -102,7 +102,7 @@ impl Workload {
 }
 
 /// Chooses one to three workloads that can run together. Half of the runs also split and merge.
-pub fn choose(rng: &mut fastrand::Rng, shape: &Shape) -> Vec<Workload> {
+pub fn choose(rng: &mut fastrand::Rng) -> Vec<Workload> {
     let mut all = Workload::value_variants().to_vec();
     all.retain(|workload| *workload != Workload::Splits);
     // These workloads cover the most code, so they run more often.
@@ -113,7 +113,7 @@ pub fn choose(rng: &mut fastrand::Rng, shape: &Shape) -> Vec<Workload> {
     if let Some(alone) = all.iter().find(|workload| workload.runs_alone()) {
         all = vec![*alone];
     }
-    all.extend((shape.replicas > 1 && rng.bool()).then_some(Workload::Splits));
+    all.extend(rng.bool().then_some(Workload::Splits));
     let variants = Workload::value_variants().iter().copied();
     variants.filter(|workload| all.contains(workload)).collect()
 }

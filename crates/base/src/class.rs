@@ -184,10 +184,10 @@ impl Class {
         !self.is_eventual() && self.is_logged()
     }
 
-    /// Returns whether the class's partitions split and merge, as those of strong, replicated
-    /// tables do.
+    /// Returns whether the class's partitions split and merge, as those of strong, durable tables
+    /// do. A split needs a log, in which it seals the parents.
     pub fn is_elastic(self) -> bool {
-        self.mode == TableMode::Strong && self.replicas > 1
+        self.mode == TableMode::Strong && self.is_logged()
     }
 
     /// Returns whether partitions of this class can become `next` and keep their keys.

@@ -182,7 +182,7 @@ fn invalid_requests_change_nothing() {
         .with("tables: [{ index: 1, mode: eventual, placement: e, partitions: 2 }]")
         .run(|cluster| {
             cluster.admin_fails("partitions split 99", "has no slots");
-            cluster.admin_fails("partitions split 1", "only strong, replicated tables");
+            cluster.admin_fails("partitions split 1", "only strong, durable tables");
             cluster.admin_fails("partitions split 0 --at 0", "does not divide");
             cluster.admin_fails("partitions split 0 --at 16384", "does not divide");
             cluster.admin_fails("partitions merge 0 0", "adjacent");

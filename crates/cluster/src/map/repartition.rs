@@ -170,7 +170,7 @@ fn child_slots(
         ))?);
         if !map.schema.class_of(id).is_some_and(Class::is_elastic) {
             return Err(Declined(format!(
-                "partition {id} is fixed: only strong, replicated tables split and merge"
+                "partition {id} is fixed: only strong, durable tables split and merge"
             )));
         }
         if let Some(change) = map.repartition_of(id) {

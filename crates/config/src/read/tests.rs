@@ -397,7 +397,7 @@ fn too_many_nodes_are_refused() {
 #[test]
 fn omitted_settings_use_defaults() {
     let config = config(&with("")).expect("valid");
-    assert_eq!(config.partitions(), 60);
+    assert_eq!(config.partitions(), 1);
     assert_eq!(config.limits, Limits::default());
     assert_eq!(config.log_level, LevelFilter::Info);
     assert_eq!(config.bind, None);
