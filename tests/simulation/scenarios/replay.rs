@@ -119,6 +119,8 @@ fn sort_in_a_transaction_does_not_see_a_later_uncommitted_write() {
     });
 }
 
+/// The checkpoint makes the transactions use the commit protocol. In place, they would share the
+/// batch of the `SORT_RO`, which keeps their order by itself.
 #[test]
 fn pipelined_sort_sees_the_transaction_before_it() {
     setup().detects(Rule::UnnamedKeysAreLocked).run(|cluster| {
@@ -126,8 +128,9 @@ fn pipelined_sort_sees_the_transaction_before_it() {
             let mut client = cluster.connect(id);
             assert_eq!(client.pipeline(&["DEL ids price_a", "RPUSH ids a"])[1], "1");
             let sort = "SORT_RO ids BY nosort GET price_*";
-            let lines = ["MULTI", "INCR price_a", "EXEC", sort, "MULTI", "INCR price_a", "EXEC"];
-            assert_eq!(client.pipeline(&lines)[2..], ["[1]", r#"["1"]"#, "OK", "QUEUED", "[2]"]);
+            let multi = ["MULTI", "CLUSTER CHECKPOINT 0", "INCR price_a", "EXEC"];
+            let replies = client.pipeline(&[&multi[..], &[sort], &multi].concat());
+            assert_eq!([3, 4, 8].map(|at| &replies[at]), [r#"["" 1]"#, r#"["1"]"#, r#"["" 2]"#]);
         }
     });
 }
