@@ -376,6 +376,16 @@ impl Chains {
     fn has_children(&self, id: PartitionId) -> bool {
         self.0.values().any(|chain| chain.parents().contains(&id))
     }
+
+    /// Returns whether a chain starts from this partition's keys, or may yet turn out to. A chain's
+    /// parents are unknown until its first entries have been read.
+    fn may_have_children(&self, id: PartitionId, scope: &Scope) -> bool {
+        let is_unread = |id| self.0.get(id).is_none_or(|chain| chain.end.position.index == 0);
+        let mut strong = scope.iter().filter(|(_, one)| one.is_in_cuts || !one.is_serving);
+        self.has_children(id)
+            || !scope.get(&id).is_some_and(|one| one.is_serving)
+                && strong.any(|(other, _)| is_unread(other))
+    }
 }
 
 /// A snapshot that is being stored, or that waits to become a base.
@@ -507,7 +517,7 @@ impl Manifest {
         if !self.events.landmarks.is_empty() {
             self.events.chains = self.chains.clone();
         }
-        uploads.retain(|id, upload| !self.rebase(*id, upload));
+        uploads.retain(|id, upload| !self.rebase(*id, upload, scope));
         // Only at a cut do all children have chains, which keep the deleted parents that they need.
         self.chains.retain(scope.keys().copied().collect());
         let lacks_catalog = matches!(self.catalog, Catalog::Partition(id) if !self.chains.restorable().contains(&id));
@@ -588,9 +598,9 @@ impl Manifest {
 
     /// Makes a stored snapshot the base of a chain that has reached it. Returns whether the upload
     /// is finished with.
-    fn rebase(&mut self, id: PartitionId, upload: &Upload) -> bool {
+    fn rebase(&mut self, id: PartitionId, upload: &Upload, scope: &Scope) -> bool {
         // A sealed partition's snapshot may lack the keys that its children still need.
-        let has_children = self.chains.has_children(id);
+        let has_children = self.chains.may_have_children(id, scope);
         let Some(chain) = self.chains.0.get_mut(&id).filter(|_| !has_children) else { return true };
         // A standby learns a child's parents from the segment with its first entries.
         if !chain.parents().is_empty()
@@ -640,5 +650,40 @@ impl Manifest {
             (restorable.contains(id), self.chains.0[id].since.map(|since| since.sequence))
         });
         due
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::source::Archived;
+
+    /// Partition 1 was replaced by 2, and that by 3. The leader of 2 is unreachable at a cut.
+    #[test]
+    fn sealed_partition_keeps_its_base_until_all_possible_children_have_been_read() {
+        let (tables, slots) = (TableIndex::all().collect(), SlotRange::ALL);
+        let scope = Scope::from([1, 2, 3].map(|id| {
+            let is_serving = id == 3;
+            let one = Archived { slots, tables, class: 0, is_in_cuts: is_serving, is_serving };
+            (PartitionId(id), one)
+        }));
+        let chain = |parents: &[PartitionId], is_sealed| {
+            let mut end = LogEnd { is_sealed, ..LogEnd::default() };
+            end.position.index = 5;
+            Chain { slots, tables, base: Base::Parents(parents.to_vec()), since: None, end }
+        };
+        let is_rebased = |second: Option<Chain>| {
+            let mut manifest = Manifest::default();
+            manifest.chains.0.insert(PartitionId(1), chain(&[], true));
+            manifest.chains.0.extend(second.map(|chain| (PartitionId(2), chain)));
+            manifest.chains.0.insert(PartitionId(3), chain(&[PartitionId(2)], false));
+            let upload = Upload { since: manifest.mark, stored: Some((Blob::default(), 5)) };
+            let mut uploads = BTreeMap::from([(PartitionId(1), upload)]);
+            manifest.cut(Millis(1), (&scope, 0), &BTreeSet::new(), &mut uploads);
+            manifest.chains.0[&PartitionId(1)].blob().is_some()
+        };
+        assert!(!is_rebased(None));
+        assert!(!is_rebased(Some(chain(&[PartitionId(1)], true))));
+        assert!(is_rebased(Some(chain(&[], true))));
     }
 }
