@@ -19,7 +19,7 @@
 //!                                                         | UserStore      |
 //!                                                         | MapStore       |
 //!                                                         | ReplicaManager |
-//! Runner threads: long-running Lua scripts                | Metrics        |
+//!                                                         | Metrics        |
 //! Exporter thread: an RDB file, during a SYNC             +----------------+
 //! ```
 //!
@@ -66,7 +66,7 @@
 //! | [`snapshot_store`] | Writing and transferring snapshots. |
 //! | [`users`] | The node's copy of the ACL users and the stored settings. |
 //! | [`sentinel`] | The nodes that Sentinel clients may be sent to. |
-//! | [`time_slice`], [`runner`] | Short scripts on a worker thread, and long ones in a pool. |
+//! | [`time_slice`], [`long_scripts`] | The time that scripts get, and the limits on long ones. |
 //! | [`metrics`] | Statistics, health and status. |
 //! | [`console`] | The history and the collection of reports for the web console. |
 //! | [`governor`] | The node's memory, and the limits that follow from it. |
@@ -90,6 +90,7 @@ mod interval;
 mod layout;
 pub mod link;
 pub mod lock_manager;
+pub mod long_scripts;
 pub mod map_store;
 pub mod maps;
 pub mod messages;
@@ -100,7 +101,6 @@ mod presence;
 pub mod recovery;
 pub mod replica_manager;
 pub mod router;
-pub mod runner;
 pub mod sentinel;
 pub mod session;
 pub mod snapshot_store;

@@ -13,7 +13,7 @@ from .servers import Fleet
 from .suite import Bench, Suite, Versus, names, numbers, positive
 from .system import REPOSITORY, Failure
 
-SUBCOMMANDS = ["strings", "types", "pubsub", "scripts", "security", "durable", "leader", "eventual",
+SUBCOMMANDS = ["strings", "types", "pubsub", "scripts", "programs", "security", "durable", "leader", "eventual",
                "cache", "cores", "amplification", "archive", "migrate", "resize", "splits", "keys", "chat",
                "optimisations", "instructions", "budgets"]
 SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGALRM)

@@ -10,6 +10,7 @@ mod commit_timer;
 mod comparison;
 mod leader_history;
 mod linger;
+mod long_scripts;
 mod membership;
 mod memory;
 mod pauses;
@@ -26,6 +27,7 @@ pub use self::membership::configure_core;
 use self::commit_timer::CommitTimer;
 use self::leader_history::LeaderHistory;
 use self::linger::Linger;
+use self::long_scripts::LongPrograms;
 use self::memory::MemoryMeter;
 use self::quorum::{PartialBatch, QuorumReads};
 use self::raft_packets::{RaftPackets, SPARE_INTERVAL};
@@ -84,6 +86,7 @@ pub struct Bucket {
     core: core::Bucket<Redis>,
     /// The requester of each parked batch, indexed by the batch's parking slot.
     parked: Vec<Option<Requester>>,
+    long: LongPrograms,
     out: Outbox,
     /// An empty vector that is swapped with the submission queue, to reuse its allocation.
     submissions: Vec<Submitted>,
@@ -183,6 +186,7 @@ impl Bucket {
         Bucket {
             core,
             parked: Vec::new(),
+            long: LongPrograms::default(),
             submissions: Vec::new(),
             out: Outbox::default(),
             clock,
@@ -431,6 +435,9 @@ impl Handler<Execute> for Bucket {
         if period != Period::INTERNAL && !self.may_start(&requester) {
             let replies = not_executed(&batch);
             return requester.reply(batch, replies);
+        }
+        if let Some(time_max) = quorate_scripting::long::time_max(&batch) {
+            return self.begin_long(batch, time_max, requester, ctx);
         }
         if let Some((batch, replies, requester)) =
             self.start_quorum_reads(batch, replies, requester)

@@ -35,7 +35,7 @@ pub use self::clients::output::OutputBuffer;
 pub use self::clients::{ClientEntry, Signal};
 pub use self::clock::TICK;
 pub use self::monitors::MONITOR_QUEUE;
-pub use self::scripts::{ScriptClient, ScriptTxnResult};
+pub use self::scripts::{ScriptClient, ScriptTxnResult, Unanswered};
 pub use self::setup::{WorkerSetup, settings};
 pub use self::waker::{BlockedWaker, WakeReason};
 

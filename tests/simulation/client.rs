@@ -87,6 +87,19 @@ pub struct Request {
     allowed: &'static [&'static str],
 }
 
+/// Returns a script that runs the commands in `ARGV` with `redis.call` or `redis.pcall`, and returns
+/// all their replies. Each command follows its length.
+///
+/// One in five is a long script, which ends a time slice after each command.
+pub fn interpreter(call: &str, rng: &mut SeededRng) -> String {
+    let work = if rng.one_in(5) { "for _ = 1, 17 do redis.call('PING') end" } else { "" };
+    format!(
+        "local replies, at = {{}}, 1 while at <= #ARGV do local last = at + ARGV[at] \
+         table.insert(replies, redis.{call}(unpack(ARGV, at + 1, last))) at = last + 1 {work} end \
+         return replies"
+    )
+}
+
 impl Request {
     /// Creates a command from arguments that are separated by spaces.
     pub fn new(line: impl AsRef<str>) -> Request {
@@ -110,17 +123,13 @@ impl Request {
     /// Creates a script that runs the commands and returns an array of their replies. Each
     /// command's first argument must be its key, and a random subset of these keys is declared.
     pub fn script(body: impl IntoIterator<Item = Request>, rng: &mut SeededRng) -> Request {
-        const SCRIPT: &str = "local replies, at = {}, 1 while at <= #ARGV do \
-            local last = at + ARGV[at] \
-            table.insert(replies, redis.call(unpack(ARGV, at + 1, last))) at = last + 1 end \
-            return replies";
         let (mut keys, mut arguments) = (Vec::new(), Vec::new());
         for command in body.into_iter().flat_map(|request| request.commands) {
             keys.extend((!rng.one_in(3)).then(|| command[1].clone()));
             arguments.push(command.len().to_string().into_bytes());
             arguments.extend(command);
         }
-        let head = ["EVAL", SCRIPT, &keys.len().to_string()].map(Vec::from);
+        let head = ["EVAL", &interpreter("call", rng), &keys.len().to_string()].map(Vec::from);
         Request::of(head.into_iter().chain(keys).chain(arguments))
     }
 

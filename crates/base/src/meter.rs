@@ -273,6 +273,16 @@ pub fn run_as<T>(work: Option<Work>, request: impl FnOnce() -> T) -> Result<T, E
     }
 }
 
+/// Interrupts the running request, if any, while `others` uses the thread. A coroutine calls this
+/// around each pause, so that it is not charged for the requests that run meanwhile.
+pub fn suspend<T>(others: impl FnOnce() -> T) -> T {
+    let (request, charge) =
+        METER.with(|meter| (meter.request.replace(RequestState::None), meter.charge.get()));
+    let result = others();
+    METER.with(|meter| (meter.request.set(request), meter.charge.set(charge)));
+    result
+}
+
 /// Returns whether the running request, if any, should continue.
 #[inline]
 pub fn has_room() -> bool {

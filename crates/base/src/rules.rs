@@ -199,6 +199,24 @@ SealedPartitionsKeepOutcomes,
     /// A leader undoes the writes of a script that it abandons, for example at a key of another
     /// partition.
     AbandonedScriptsAreUndone,
+    /// A long script locks each key that it uses, even if it only reads the key or finds it absent.
+    LongScriptsLockTheirKeys,
+    /// A request for a whole partition, such as a flush or a seal, waits for the long scripts.
+    PartitionLocksWaitForLongScripts,
+    /// The keys of a long script neither expire nor are evicted.
+    LongScriptsKeepTheirKeys,
+    /// A long script runs again if one of its keys has expired before it locked the last one.
+    LongScriptsSeeOneMoment,
+    /// A script's effects are applied at the script's timestamp, not at that of their entry.
+    EffectsKeepTheirTimestamp,
+    /// The rollback of an entry aborts the long scripts, which may have read its writes.
+    RollbacksAbortLongScripts,
+    /// A long script commits only in the term in which it has locked its keys.
+    LongScriptsEndWithTheirTerm,
+    /// A long script aborts the younger ones whose locks it needs.
+    OlderScriptsWound,
+    /// A pipelined pop that need not wait leaves a key to the clients that are blocked on it.
+    PopRunsRespectQueues,
 
     // The archive.
     /// A cut is not restorable while it needs a split or merged partition whose last entries are

@@ -58,7 +58,12 @@ pub enum CommittedWrite<'a> {
 }
 
 /// A deterministic state machine, which defines the meaning of operations.
-pub trait StateMachine: 'static {
+///
+/// This trait executes operations. Each of its supertraits serves one other part of a node, and has
+/// defaults for a machine without that feature.
+pub trait StateMachine:
+    Costs + Transactional + Blocking + Eventual + Administration + 'static
+{
     /// Returns whether `code` is a valid operation. Every operation from a peer is checked.
     fn knows(code: OpCode) -> bool;
 
@@ -70,13 +75,38 @@ pub trait StateMachine: 'static {
     /// Returns whether the operation reads or writes.
     fn access(code: OpCode) -> Access;
 
+    /// Returns the part of the partition that the operation accesses.
+    fn scope(code: OpCode) -> Scope;
+
+    /// Calls `visit` for each key that the operation names, in order and including duplicates. Each
+    /// key comes with its table, because a few commands name keys in another table.
+    fn keys(op: &Op<'_>, visit: &mut dyn FnMut(TableIndex, &[u8]));
+
+    /// Returns whether the operation may read keys that it does not name, as `SORT` with a pattern
+    /// does.
+    fn has_dynamic_keys(_: &Op<'_>) -> bool {
+        false
+    }
+
+    /// Executes the operation at timestamp `now` and appends its reply.
+    ///
+    /// This never fails: an operation that cannot be executed changes nothing and replies with an
+    /// error. Expired items count as absent ([`Tables::get`] hides them).
+    fn run(op: &Op<'_>, tables: &mut Tables, now: Millis, reply: &mut Vec<u8>);
+
+    /// Appends the error reply for `refusal`.
+    fn refuse(refusal: &Refusal, reply: &mut Vec<u8>);
+}
+
+/// The estimates with which a leader bounds the memory and the time of operations.
+pub trait Costs {
     /// Returns whether the operation may increase memory usage. Such operations are rejected at the
     /// memory limit.
     fn grows(_: OpCode) -> bool {
         false
     }
 
-    /// Returns the table in which an operation that [grows](StateMachine::grows) adds data.
+    /// Returns the table in which an operation that [grows](Costs::grows) adds data.
     fn destination(op: &Op<'_>) -> TableIndex {
         op.head.table
     }
@@ -104,43 +134,41 @@ pub trait StateMachine: 'static {
         false
     }
 
-    /// Returns the part of the partition that the operation accesses.
-    fn scope(code: OpCode) -> Scope;
-
-    /// Calls `visit` for each key that the operation names, in order and including duplicates. Each
-    /// key comes with its table, because a few commands name keys in another table.
-    fn keys(op: &Op<'_>, visit: &mut dyn FnMut(TableIndex, &[u8]));
-
-    /// Returns whether the operation sets an expiry or returns a TTL. All such operations of a
-    /// transaction must run at the same timestamp.
-    fn uses_clock(_: &Op<'_>) -> bool {
-        false
-    }
-
     /// Returns whether a read must not be repeated merely because its reply is large. That would
     /// bias the choice of `SRANDMEMBER`, and register a `WATCH` twice.
     fn must_run_once(_: OpCode) -> bool {
         false
     }
 
-    /// Returns whether the operation may read keys that it does not name, as `SORT` with a pattern
-    /// does.
-    fn has_dynamic_keys(_: &Op<'_>) -> bool {
+    /// Returns whether the reply may contain the values of the operation's keys.
+    fn returns_values(_: &Op<'_>) -> bool {
         false
     }
 
-    /// Returns whether a read's reply is only a hint, which no client sees. It then need not wait
-    /// for the uncommitted writes that it reflects.
-    fn is_hint(_: &Op<'_>, _reply: &[u8]) -> bool {
-        false
+    /// Estimates the bytes that the operation processes in addition to its arguments and reply.
+    /// `values` returns the total size of the keys' values, and is not called for cheap operations.
+    fn cost(_: &Op<'_>, _values: &mut dyn FnMut() -> usize) -> usize {
+        0
     }
 
-    /// Returns whether an operation adds a blocked client to a key's queue, or removes it after a
-    /// pop. Such an operation writes nothing, but a leadership transfer must reject it too.
-    fn waits_for_transfer(_: &Op<'_>) -> bool {
-        false
+    /// Returns the maximum number of bytes by which the operation can extend a value, if that
+    /// exceeds the size of its arguments. Returns [`usize::MAX`] if the amount depends on the
+    /// stored data.
+    fn max_growth(_: &Op<'_>) -> usize {
+        0
     }
 
+    /// Returns the number of bytes that the operation may add to its keys' values, beyond its own
+    /// arguments. `values` returns the current total size of those values.
+    ///
+    /// Called only for operations for which [`Costs::max_growth`] is non-zero.
+    fn growth(_: &Op<'_>, _values: &mut dyn FnMut() -> usize) -> usize {
+        0
+    }
+}
+
+/// The operations with which the cluster seals partitions, archives them and feeds a standby.
+pub trait Administration {
     /// Returns whether an operation seals its partition for a split or merge.
     fn seals(_: OpCode) -> bool {
         false
@@ -172,38 +200,10 @@ pub trait StateMachine: 'static {
     /// Appends a change to `journal`, for a replica that has no clients' keys. It applies only the
     /// changes of its catalog.
     fn record(_: CommittedWrite<'_>, _: &mut Tables, _now: Millis, _journal: &mut Batch) {}
+}
 
-    /// Returns the two tables whose contents the operation exchanges, if it does so.
-    fn swapped_tables(_: &Op<'_>) -> Option<[TableIndex; 2]> {
-        None
-    }
-
-    /// Returns whether the reply may contain the values of the operation's keys.
-    fn returns_values(_: &Op<'_>) -> bool {
-        false
-    }
-
-    /// Estimates the bytes that the operation processes in addition to its arguments and reply.
-    /// `values` returns the total size of the keys' values, and is not called for cheap operations.
-    fn cost(_: &Op<'_>, _values: &mut dyn FnMut() -> usize) -> usize {
-        0
-    }
-
-    /// Returns the maximum number of bytes by which the operation can extend a value, if that
-    /// exceeds the size of its arguments. Returns [`usize::MAX`] if the amount depends on the
-    /// stored data.
-    fn max_growth(_: &Op<'_>) -> usize {
-        0
-    }
-
-    /// Returns the number of bytes that the operation may add to its keys' values, beyond its own
-    /// arguments. `values` returns the current total size of those values.
-    ///
-    /// Called only for operations for which [`StateMachine::max_growth`] is non-zero.
-    fn growth(_: &Op<'_>, _values: &mut dyn FnMut() -> usize) -> usize {
-        0
-    }
-
+/// The rules for operations on eventually consistent tables.
+pub trait Eventual {
     /// Returns the quorum for an operation on an eventual table. `usual` is the table's default.
     fn quorum(_: &Op<'_>, usual: Quorum) -> Quorum {
         usual
@@ -220,24 +220,47 @@ pub trait StateMachine: 'static {
     fn eventual_value_bytes(op: &Op<'_>, held: usize, _: &Tables) -> usize {
         held + op.args.bytes().len()
     }
+}
 
-    /// Returns whether a reply reports that its operation was not executed. In an all-or-nothing
-    /// transaction, such a reply prevents the commit.
-    fn has_failed(_reply: &[u8]) -> bool {
+/// The operations of clients that wait for data.
+pub trait Blocking {
+    /// Returns whether a read's reply is only a hint, which no client sees. It then need not wait
+    /// for the uncommitted writes that it reflects.
+    fn is_hint(_: &Op<'_>, _reply: &[u8]) -> bool {
         false
     }
 
-    /// Executes the operation at timestamp `now` and appends its reply.
-    ///
-    /// This never fails: an operation that cannot be executed changes nothing and replies with an
-    /// error. Expired items count as absent ([`Tables::get`] hides them).
-    fn run(op: &Op<'_>, tables: &mut Tables, now: Millis, reply: &mut Vec<u8>);
+    /// Returns whether an operation adds a blocked client to a key's queue, or removes it after a
+    /// pop. Such an operation writes nothing, but a leadership transfer must reject it too.
+    fn waits_for_transfer(_: &Op<'_>) -> bool {
+        false
+    }
 
     /// Returns how many clients blocked on this key and condition could be served with one element
     /// each, or [`quorate_store::waiters::ALL`] if the value satisfies all of them. Called only on
     /// the leader.
     fn available(_: &mut Tables, _: WaitTarget<'_>) -> usize {
         0
+    }
+}
+
+/// The properties that the commit protocol needs of operations in several partitions.
+pub trait Transactional {
+    /// Returns whether the operation sets an expiry or returns a TTL. All such operations of a
+    /// transaction must run at the same timestamp.
+    fn uses_clock(_: &Op<'_>) -> bool {
+        false
+    }
+
+    /// Returns the two tables whose contents the operation exchanges, if it does so.
+    fn swapped_tables(_: &Op<'_>) -> Option<[TableIndex; 2]> {
+        None
+    }
+
+    /// Returns whether a reply reports that its operation was not executed. In an all-or-nothing
+    /// transaction, such a reply prevents the commit.
+    fn has_failed(_reply: &[u8]) -> bool {
+        false
     }
 
     /// Appends the operation's reply and returns `true` if the reply does not depend on the stored
@@ -257,13 +280,10 @@ pub trait StateMachine: 'static {
         _follows: &mut dyn FnMut(OpHead, &[&[u8]]),
     ) {
     }
-
-    /// Appends the error reply for `refusal`.
-    fn refuse(refusal: &Refusal, reply: &mut Vec<u8>);
 }
 
 /// A query that a conditional command such as `LMOVE` ran on a locked key, with its reply.
-/// `StateMachine::conclude` derives the command's writes from these.
+/// `Transactional::conclude` derives the command's writes from these.
 #[derive(Clone, Copy)]
 pub struct Answered<'a> {
     /// The query.

@@ -95,8 +95,15 @@ impl<'a> Redirect<'a> {
 
     /// Returns the latest result of the operation at `index`.
     pub fn result(&self, index: usize) -> OpResult<'_> {
+        match self.pending.contains_key(&(index as u32)) {
+            true => OpResult::NotLeader,
+            false => self.last_result(index),
+        }
+    }
+
+    /// Like [`Redirect::result`], but a declined operation has the answer that declined it.
+    pub fn last_result(&self, index: usize) -> OpResult<'_> {
         match self.results.get(&(index as u32)) {
-            _ if self.pending.contains_key(&(index as u32)) => OpResult::NotLeader,
             Some(RedirectResult::Answered(reply)) => OpResult::Answered(reply),
             Some(RedirectResult::Deferred) => OpResult::Deferred,
             None => self.first.result(index),

@@ -79,6 +79,11 @@ pub trait KeySource {
         None
     }
 
+    /// Returns the number of keys that a `SCAN` page should visit at least, whatever its `COUNT`.
+    fn scan_count_min(&self) -> i64 {
+        0
+    }
+
     /// Announces the keys of a `SCAN` page, which the run is likely to open in this order.
     fn expect(&mut self, _: &mut dyn Iterator<Item = (PartitionId, KeyRef<'_>)>) {}
 

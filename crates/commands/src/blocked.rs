@@ -281,6 +281,11 @@ impl BlockedCall {
         self.spec
     }
 
+    /// Returns the command's request.
+    pub fn argv(&self) -> Argv<'_> {
+        self.argv.argv()
+    }
+
     fn push(&self, batch: &mut Batch, index: usize, step: QueueStep) {
         let AwaitedKey { head, arg_index, want, place, .. } = &self.keys[index];
         let waiter = Waiter { key: index as u16, ..self.waiter };

@@ -71,7 +71,7 @@ opcodes! {
 
     // Blocking commands and transactions
     BLPOP = 360, BRPOP = 361, BLMOVE = 362, BRPOPLPUSH = 363, BLMPOP = 364, BZPOPMIN = 365,
-    BZPOPMAX = 366, BZMPOP = 367, GUARD = 378, WAIT_IN_QUEUE = 379, GUARDED = 380,
+    BZPOPMAX = 366, BZMPOP = 367, GUARD = 378, WAIT_IN_QUEUE = 379, GUARDED = 380, POP_RUN = 381,
     WATCH = 400, UNWATCH = 401,
 
     // Eventual tables

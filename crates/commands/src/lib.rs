@@ -106,6 +106,7 @@ pub mod migrate;
 pub mod object;
 pub mod persistence;
 pub mod plan;
+pub mod pop_run;
 mod properties;
 pub mod pubsub;
 mod rename;

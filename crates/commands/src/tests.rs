@@ -15,7 +15,7 @@ use super::stats::NodeStats;
 use super::{Redis, resolve, spec};
 use quorate_base::ids::{Millis, PartitionId, TableIndex};
 use quorate_base::slots::SlotRanges;
-use quorate_batch::machine::{Answered, StateMachine};
+use quorate_batch::machine::{Answered, Costs, StateMachine, Transactional};
 use quorate_batch::{Batch, Op, OpHead, Replies};
 use quorate_cluster::slots::SlotMap;
 use quorate_store::tables::{Access, KeyHasher, Keyspace, Savepoint, Tables, ValueBuf};

@@ -68,7 +68,7 @@ impl ScriptTtls {
         (partition, key, timestamp): (PartitionId, KeyRef<'_>, Millis),
         (held, old_expiry): (&HeldValue, Option<Millis>),
         ms: u64,
-        writes: &mut BTreeMap<PartitionId, Batch>,
+        effects: &mut Batch,
     ) {
         let is_recorded = |at: Option<Millis>| at.is_some_and(|at| self.expiries.contains(&at));
         let whole_key = held.expires != old_expiry && is_recorded(held.expires);
@@ -79,8 +79,13 @@ impl ScriptTtls {
             .filter(|field| hash.get_with_expiry(field).is_some_and(|(_, at)| is_recorded(at)))
             .collect();
         if whole_key || !fields.is_empty() {
-            let batch = writes.entry(partition).or_default();
-            effects::push_postponement(batch, (partition, key, timestamp), ms, whole_key, &fields);
+            effects::push_postponement(
+                effects,
+                (partition, key, timestamp),
+                ms,
+                whole_key,
+                &fields,
+            );
         }
     }
 }

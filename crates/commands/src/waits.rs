@@ -13,7 +13,7 @@ use super::call::Call;
 use super::codes;
 use super::command::{CommandGroup, Doc, PLAIN, READONLY, Spec, Split, data};
 use super::error::{CommandResult, SYNTAX, WRONG_TYPE};
-use super::key_spec::KEY;
+use super::key_spec::{KEY, NO_KEYS};
 use super::streams::read::{claimable, has_after};
 use quorate_base::ids::{Millis, NodeId};
 use quorate_batch::{Batch, Op, OpHead};
@@ -30,6 +30,8 @@ pub(super) const OPERATIONS: &[Spec] = &[
         doc: doc("Fails if a key has data for a blocked client."), ..PLAIN },
     Spec { name: "(wait)", arity: 3, flags: READONLY, keys: KEY, run: data(codes::WAIT_IN_QUEUE, wait, Split::Single),
         doc: doc("Registers a blocked client on a key."), ..PLAIN },
+    Spec { name: "(pops)", arity: 1, flags: READONLY, keys: NO_KEYS, run: data(codes::POP_RUN, |_| Ok(()), Split::Single),
+        doc: doc("Begins a batch of blocking pops that run only if they need not wait."), ..PLAIN },
 ];
 
 pub(super) const fn doc(summary: &'static str) -> Doc {

@@ -24,7 +24,7 @@ use super::ttl::ScriptTtls;
 use super::{codes, with_block_size};
 use quorate_base::ids::{Millis, PartitionId, TABLES, TableIndex};
 use quorate_base::meter;
-use quorate_batch::machine::{Scope, StateMachine};
+use quorate_batch::machine::{Costs, Scope, StateMachine, Transactional};
 use quorate_store::tables::TableSizes;
 
 use quorate_batch::source::KeySource;
@@ -32,10 +32,6 @@ use quorate_batch::{Batch, Op, OpCode};
 use quorate_store::collection::Thresholds;
 use quorate_store::key_state::HeldValue;
 use quorate_store::tables::{Access, KeyHasher, KeyRef, Overlay};
-
-/// The maximum number of keys that a script, or a group of scripts that commit together, may
-/// access.
-pub const SCRIPT_KEYS_MAX: usize = 1 << 18;
 
 /// The capacity of the buffers, in bytes, above which a workspace is reallocated when it is
 /// cleared.
@@ -57,7 +53,7 @@ pub enum AbortReason {
     /// The key source lacks a required key or whole partition. The script can run again once that
     /// has been locked and fetched.
     MissingKey,
-    /// The run exceeds a limit on its memory, the keys it accesses or the bytes it writes.
+    /// The run exceeds a limit on its memory, or on the bytes that it writes.
     LimitExceeded,
 }
 
@@ -115,6 +111,13 @@ impl Workspace {
     /// Sets the size limits for the compact encodings of collections.
     pub fn set_thresholds(&mut self, thresholds: Thresholds) {
         self.overlay.tables.thresholds = thresholds;
+    }
+
+    /// Returns an empty workspace with the same limits.
+    pub fn fork(&self) -> Workspace {
+        let mut other = Workspace::new(self.overlay.tables.hasher(), self.bytes_max);
+        other.set_thresholds(self.overlay.tables.thresholds);
+        other
     }
 
     /// Starts a run in an empty workspace. `seed` determines the run's random choices, and
@@ -220,9 +223,12 @@ impl Workspace {
                 return Ok(());
             }
         }
+        let first_new = self.overlay.copies().end;
         let at = self.copy(op.head.partition, key, access, source)?;
         let timestamp = self.overlay.timestamp(at);
-        if self.run(spec, op, timestamp, reply) {
+        let may_have_changed = self.run(spec, op, timestamp, reply);
+        self.overlay.forget_absent(first_new);
+        if may_have_changed && self.overlay.copies().contains(&at) {
             self.record_effect(op, timestamp)?;
         }
         Ok(())
@@ -268,7 +274,7 @@ impl Workspace {
     }
 
     /// Copies the key into the overlay unless it is already there, and returns the number of its
-    /// copy. Fails if the source lacks the key, or the run has accessed too many keys.
+    /// copy. Fails if the source lacks the key, or the run has used up its memory.
     fn copy(
         &mut self,
         partition: PartitionId,
@@ -279,12 +285,7 @@ impl Workspace {
         let count = self.overlay.copies().len();
         let at = match self.overlay.find(key) {
             Some(at) => at,
-            None if count >= SCRIPT_KEYS_MAX
-                || self.overlay.name_bytes() > self.bytes_max
-                || !meter::has_room() =>
-            {
-                return Err(AbortReason::LimitExceeded);
-            }
+            None if !meter::has_room() => return Err(AbortReason::LimitExceeded),
             None => {
                 let timestamp = source.open(partition, key).ok_or(AbortReason::MissingKey)?;
                 if count == 0 {
@@ -317,6 +318,21 @@ impl Workspace {
     pub fn record_ttls(&self, ttls: &mut ScriptTtls) {
         ttls.record(&self.replaced);
         ttls.record(&self.effects);
+    }
+
+    /// Appends effects that postpone the relative TTLs of the run by `ms`, its running time. All of
+    /// its keys must be in `partition`. The copies are unusable afterwards.
+    pub fn postpone_ttls(&mut self, ms: u64, partition: PartitionId, source: &mut dyn KeySource) {
+        let mut ttls = ScriptTtls::default();
+        self.record_ttls(&mut ttls);
+        if !ttls.are_shortened_by(ms) {
+            return;
+        }
+        self.overlay.take_written(|key, held| {
+            let Some((held, timestamp)) = held.zip(source.open(partition, key)) else { return };
+            let old_expiry = held.expires.and_then(|_| source.snapshot(partition, key)?.expires);
+            ttls.postpone((partition, key, timestamp), (&held, old_expiry), ms, &mut self.effects);
+        });
     }
 
     /// Returns the bytes that the run has added to its copies of keys.
@@ -355,9 +371,7 @@ impl Workspace {
     pub fn clear(&mut self) {
         let buffers = self.effects.capacity() + self.command.capacity();
         if buffers > RETAINED_BYTES_MAX || !self.replaced.is_empty() {
-            let thresholds = self.overlay.tables.thresholds;
-            *self = Workspace::new(self.overlay.tables.hasher(), self.bytes_max);
-            return self.set_thresholds(thresholds);
+            return *self = self.fork();
         }
         self.drop_copies();
         self.effects.clear();

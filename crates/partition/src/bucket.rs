@@ -16,7 +16,7 @@
 //! | [`Succession`] | The transfer of keys in a split or merge | `succession` |
 //! | [`EventualReplicas`] | Eventually consistent tables | [`replication`], [`quorum`] |
 //!
-//! Requests enter through `batches` and `in_place`, and changes of the cluster through `nodes` and
+//! Requests enter through `batches`, `in_place` and `long_script`, and changes of the cluster through `nodes` and
 //! `membership`. After a burst of messages, [`Bucket::flush`] proposes writes and handles raft's
 //! output for each partition with pending work. Requests that arrived together are therefore
 //! proposed, logged and sent together.
@@ -28,6 +28,7 @@ mod eviction;
 mod failback;
 mod in_place;
 mod leadership;
+mod long_script;
 mod maintenance;
 mod membership;
 pub mod memory;
@@ -48,6 +49,7 @@ pub use self::comparison::ComparisonPace;
 pub use self::eviction::{Evictor, NodeConditions};
 pub use self::in_place::InPlace;
 pub use self::leadership::LeaderBalancer;
+pub use self::long_script::{LongScript, ScriptStatus};
 pub use self::maintenance::Maintenance;
 pub use self::parking::Parking;
 pub use self::participation::Participation;

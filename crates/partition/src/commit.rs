@@ -123,6 +123,7 @@ impl Leader {
     /// Ends the term: withdraws everything from the lock manager, and rejects the deferred
     /// requests.
     pub(crate) fn step_down<M: StateMachine>(mut self, cx: &mut CommitContext<'_, M>) {
+        self.locks.abort_scripts(cx.effects);
         self.locks.cancel_all(cx.effects);
         let holding: Vec<TxnId> = self.locks.held().iter().map(|(txn, _)| *txn).collect();
         for txn in holding {

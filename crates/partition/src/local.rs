@@ -475,7 +475,7 @@ impl<M: StateMachine> LocalReplica<M> {
         self.kind.pipeline_mut().into_iter().for_each(|pipeline| pipeline.set_time(timestamp));
         for (table, key) in expired {
             // The holder of a read lock may still read the key at an earlier timestamp.
-            if !locks.is_locked(table, &key) {
+            if !locks.protects(table, &key) {
                 self.expire(table, &key, timestamp);
             }
         }

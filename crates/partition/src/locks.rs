@@ -2,8 +2,11 @@
 //!
 //! An uncontended lock is taken here without a message. A request that conflicts is queued at the
 //! node's lock manager, which orders the waiters and resolves deadlocks. This module reports every
-//! release of a contended lock to that manager.
+//! release of a contended lock to that manager. The locks of long scripts are in [`scripts`].
 
+mod scripts;
+
+use self::scripts::LongScripts;
 use crate::effect::PartitionEffect;
 use quorate_base::ids::{Age, Millis, NodeId, PartitionId, TableIndex, TableSet, Term, TxnId};
 use quorate_base::rules::{Rule, enabled};
@@ -31,6 +34,7 @@ pub(crate) struct Locks {
     /// Transactions with a long-running script. Requests for their keys are rejected instead of
     /// queued.
     busy: BTreeSet<TxnId>,
+    scripts: LongScripts,
     /// Whether the last tick found an intent that had been in doubt for longer than its client's
     /// timeout. If so, blocked requests for the whole partition are rejected instead of queued.
     pub(crate) is_stuck: bool,
@@ -68,6 +72,8 @@ pub(crate) enum WaitingRequest {
     Extend(Box<Lock>),
     /// A prepare and the monotonic time in ms at which it began to wait.
     Prepare(Box<Prepare>, u64),
+    /// A long script, which asks again in each of its turns whether it has the locks.
+    Script(TxnId),
 }
 
 /// A request that is queued at the lock manager.
@@ -83,6 +89,7 @@ impl WaitingRequest {
             WaitingRequest::Op => None,
             WaitingRequest::Lock(lock) | WaitingRequest::Extend(lock) => Some(lock.txn),
             WaitingRequest::Prepare(prepare, _) => Some(prepare.txn),
+            WaitingRequest::Script(txn) => Some(*txn),
         }
     }
 }
@@ -96,6 +103,7 @@ impl Locks {
             queued: BTreeMap::new(),
             tickets: BTreeMap::new(),
             busy: BTreeSet::new(),
+            scripts: LongScripts::default(),
             is_stuck: false,
         }
     }
@@ -106,6 +114,7 @@ impl Locks {
             && self.held.is_empty()
             && self.queued.is_empty()
             && self.tickets.is_empty()
+            && self.scripts.is_empty()
     }
 
     /// Returns the holders and waiters by key.
@@ -120,10 +129,12 @@ impl Locks {
 
     /// Returns whether a transaction holds a lock that covers any key of these tables.
     pub(crate) fn holds_any_of(&self, tables: TableSet) -> bool {
-        self.held.iter().flat_map(|(_, owner)| &owner.lock_requests).any(|lock| match lock.key {
-            LockKey::Key(table, _) => tables.contains(table),
-            LockKey::Whole => lock.access == Access::Write,
-        })
+        let mut locks = self.held.iter().flat_map(|(_, owner)| &owner.lock_requests);
+        !self.scripts.is_empty()
+            || locks.any(|lock| match lock.key {
+                LockKey::Key(table, _) => tables.contains(table),
+                LockKey::Whole => lock.access == Access::Write,
+            })
     }
 
     pub(crate) fn owner_mut(&mut self, txn: TxnId) -> Option<&mut LockOwner> {
@@ -153,7 +164,20 @@ impl Locks {
     /// Returns whether a key has a holder or a waiter.
     #[inline]
     pub(crate) fn is_locked(&self, table: TableIndex, key: &[u8]) -> bool {
-        !self.table.is_empty() && self.table.blocks(table, key, Access::Write)
+        !self.table.is_empty() && self.blocks_key(table, key, Access::Write)
+    }
+
+    /// Returns whether a key must be neither expired nor evicted, because it is locked.
+    pub(crate) fn protects(&self, table: TableIndex, key: &[u8]) -> bool {
+        match enabled(Rule::LongScriptsKeepTheirKeys) {
+            true => self.is_locked(table, key),
+            false => self.table.blocks(table, key, Access::Write),
+        }
+    }
+
+    fn blocks_key(&self, table: TableIndex, key: &[u8], access: Access) -> bool {
+        self.table.blocks(table, key, access)
+            || self.scripts.blocking(table, key, access).next().is_some()
     }
 
     /// Returns whether a single operation conflicts with a holder or a waiter.
@@ -176,16 +200,17 @@ impl Locks {
             return self.table.conflicts(None, &LockRequest { key: LockKey::Whole, access });
         }
         let mut blocked = false;
-        M::keys(op, &mut |table, key| blocked |= self.table.blocks(table, key, access));
+        M::keys(op, &mut |table, key| blocked |= self.blocks_key(table, key, access));
         blocked
     }
 
     /// Returns whether a transaction would have to wait for these locks.
     pub(crate) fn conflict(&self, txn: TxnId, lock_requests: &[LockRequest]) -> bool {
         enabled(Rule::LocksAreAuthoritative)
-            && lock_requests
-                .iter()
-                .any(|lock_request| self.table.conflicts(Some(txn), lock_request))
+            && lock_requests.iter().any(|lock_request| {
+                self.table.conflicts(Some(txn), lock_request)
+                    || self.scripts.conflicting(lock_request).any(|script| script != txn)
+            })
     }
 
     /// Returns whether a prepare would have to queue for its locks. A delayed prepare to a voter is
@@ -204,15 +229,33 @@ impl Locks {
     /// - The request covers the whole partition while an intent is stuck in doubt. Requests for all
     ///   other keys would queue behind it.
     pub(crate) fn fail_fast_reason(&self, lock_requests: &[LockRequest]) -> Option<Refusal> {
-        let conflicts = |txn: &TxnId| {
-            lock_requests.iter().any(|lock_request| self.table.is_blocked_by(*txn, lock_request))
-        };
-        if self.busy.iter().any(conflicts) {
+        self.fail_fast_reason_for(None, lock_requests)
+    }
+
+    /// Like [`Locks::fail_fast_reason`], but ignores the locks of `owner`.
+    fn fail_fast_reason_for(
+        &self,
+        owner: Option<TxnId>,
+        lock_requests: &[LockRequest],
+    ) -> Option<Refusal> {
+        if self
+            .busy
+            .iter()
+            .any(|txn| Some(*txn) != owner && self.is_blocked_by(*txn, lock_requests))
+        {
             return Some(Refusal::Busy);
         }
         (self.is_stuck
             && lock_requests.iter().any(|lock_request| lock_request.key == LockKey::Whole))
         .then_some(Refusal::Locked)
+    }
+
+    /// Returns whether a transaction or long script holds a lock that conflicts with a request.
+    fn is_blocked_by(&self, txn: TxnId, lock_requests: &[LockRequest]) -> bool {
+        lock_requests.iter().any(|lock_request| {
+            self.table.is_blocked_by(txn, lock_request)
+                || self.scripts.conflicting(lock_request).any(|script| script == txn)
+        })
     }
 
     /// Returns the rejection for a message whose lock request should fail instead of waiting.
@@ -232,13 +275,14 @@ impl Locks {
     /// Marks a transaction's script as long-running. Requests for its keys then fail instead of
     /// waiting.
     pub(crate) fn mark_busy(&mut self, txn: TxnId) {
-        if self.held.contains_key(&txn) {
+        if self.held.contains_key(&txn) || self.has_script(txn) {
             self.busy.insert(txn);
         }
     }
 
     /// Takes a transaction's first locks, which must not conflict.
     pub(crate) fn hold(&mut self, txn: TxnId, age: Age, owner: LockOwner) {
+        self.scripts.make_explicit(&owner.lock_requests, &mut self.table);
         for lock_request in &owner.lock_requests {
             self.table.hold(lock_request, txn, age);
         }
@@ -251,6 +295,7 @@ impl Locks {
         let Some(held) = self.held.get_mut(&lock.txn) else {
             unreachable!("the release of a transaction's locks cancels its request for more")
         };
+        self.scripts.make_explicit(lock_requests, &mut self.table);
         for lock_request in lock_requests {
             self.table.hold(lock_request, lock.txn, lock.age);
         }
@@ -266,6 +311,7 @@ impl Locks {
         waiting: WaitingRequest,
         effects: &mut Vec<PartitionEffect>,
     ) {
+        self.scripts.make_explicit(&lock_requests, &mut self.table);
         let (owner, holders) = (waiting.txn(), self.table.add_waiter(&lock_requests));
         if let Some(txn) = owner {
             self.tickets.insert(txn, ticket);
@@ -296,6 +342,10 @@ impl Locks {
             WaitingRequest::Prepare(prepare, _) => Some((prepare.txn, prepare.age, None)),
             WaitingRequest::Extend(lock) => {
                 self.hold_more(lock, &lock_requests);
+                None
+            }
+            WaitingRequest::Script(txn) => {
+                self.scripts.hold(*txn, &lock_requests, &mut self.table);
                 None
             }
         };
@@ -337,6 +387,8 @@ impl Locks {
         }
         if let Some(held) = self.held.remove(&txn) {
             self.release_keys(held.lock_requests, txn, effects);
+        } else if let Some(lock_requests) = self.scripts.remove(txn) {
+            self.release_keys(lock_requests, txn, effects);
         }
     }
 

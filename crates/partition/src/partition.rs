@@ -198,6 +198,11 @@ impl<M: StateMachine> Partition<M> {
         self.leader.as_ref().filter(|_| !self.local.is_sealed()).map(|leader| &leader.locks)
     }
 
+    /// Returns a leader's locks together with its replica, for a long script.
+    pub(crate) fn locks_and_replica(&mut self) -> Option<(&mut Locks, &mut LocalReplica<M>)> {
+        Some((&mut self.leader.as_mut()?.locks, &mut self.local))
+    }
+
     /// Returns the bytes of log applied since the last snapshot, which a restart would have to
     /// replay.
     pub fn log_since_snapshot(&self) -> u64 {
@@ -322,6 +327,7 @@ impl<M: StateMachine> Partition<M> {
             WaitingRequest::Prepare(prepare, since) => {
                 leader.prepare_queued(prepare, since, &mut cx)
             }
+            WaitingRequest::Script(_) => {}
         }
         None
     }

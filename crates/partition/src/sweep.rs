@@ -58,7 +58,7 @@ impl Sweep {
                 self.due.push_front((table, key));
                 return None;
             }
-            if size > 0 && !locks.is_locked(table, &key) && local.expire(table, &key, timestamp) {
+            if size > 0 && !locks.protects(table, &key) && local.expire(table, &key, timestamp) {
                 removed += size;
                 *fields = fields.saturating_sub(if size > 1 { size } else { 0 });
                 if size == FIELDS_EXPIRED_MAX {

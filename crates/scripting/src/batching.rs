@@ -20,7 +20,6 @@ use quorate_batch::in_flight::pipeline_key;
 use quorate_batch::refusal::Refusal;
 use quorate_cluster::slots::SlotMap;
 use quorate_commands::plan::RoutingContext;
-use quorate_commands::workspace::SCRIPT_KEYS_MAX;
 use quorate_txn::protocol::{LockKey, LockRequest, TxnPart};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -87,7 +86,9 @@ impl PredictedKeys {
     ) -> BTreeMap<PartitionId, TxnPart> {
         let strong = calls.ops().iter().filter(|op| !place.slot_map.is_eventual(op.head.table));
         let keys = strong.flat_map(|op| self.keys(&op).map(move |key| (op.head.table, key)));
-        let keys = keys.filter(|(_, key)| key.len() <= place.key_bytes_max).take(SCRIPT_KEYS_MAX);
+        let keys = keys
+            .filter(|(_, key)| key.len() <= place.key_bytes_max)
+            .take(crate::locked_keys::KEYS_MAX);
         let (mut parts, access) = (BTreeMap::<PartitionId, TxnPart>::new(), Job::access(calls));
         for (table, key) in keys.collect::<BTreeSet<_>>() {
             let lock_requests =

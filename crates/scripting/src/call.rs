@@ -348,11 +348,13 @@ const AUDITED_NOTICE: u8 = u8::MAX - 2;
 ///
 /// `NEEDS_LOCKS` means that the program has had no effect, and must run as a transaction.
 /// `NEEDS_TEXT` means that it has not run, and must be resent with the sources of its scripts.
+/// `NEEDS_TIME` means that it has had no effect, and must be resent as a [long](crate::long) one.
 pub(super) const NEEDS_LOCKS: u8 = 1;
 pub(super) const NEEDS_TEXT: u8 = 2;
 const HAS_NOTICES: u8 = 3;
 pub(super) const EXECUTED: u8 = 4;
 pub(super) const WATCH_FAILED: u8 = 5;
+pub(super) const NEEDS_TIME: u8 = 6;
 
 /// Splits the answer to a call into its reply and its encoded [`Notices`].
 #[inline]

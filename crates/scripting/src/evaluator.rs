@@ -37,6 +37,7 @@ pub struct Evaluator {
     pub(crate) slot_map: SlotMap,
     pub(crate) hasher: KeyHasher,
     pub(crate) limits: ScriptLimits,
+    lua_seed: u64,
     pub(crate) buffers: HostBuffers,
     /// The parsed permissions of recent callers, keyed by their ACL rules.
     callers: BTreeMap<Vec<u8>, Arc<Rights>>,
@@ -66,12 +67,15 @@ impl Evaluator {
         let interpreter = Interpreter::new(usize::MAX, lua_seed);
         let workspace = Workspace::new(hasher, limits.written);
         let (buffers, callers) = Default::default();
-        Evaluator { interpreter, workspace, slot_map, hasher, limits, buffers, callers }
+        Evaluator { interpreter, workspace, slot_map, hasher, limits, lua_seed, buffers, callers }
     }
 
-    /// Replaces the routes for later runs.
-    pub fn set_slot_map(&mut self, slot_map: SlotMap) {
-        self.slot_map = slot_map;
+    /// Returns an evaluator for one long run, which needs a Lua state of its own. Its routes stay
+    /// as they are now.
+    pub(crate) fn fork(&self) -> Evaluator {
+        let Evaluator { hasher, limits, lua_seed, .. } = *self;
+        let workspace = self.workspace.fork();
+        Evaluator { workspace, ..Evaluator::new(self.slot_map.detach(), hasher, limits, lua_seed) }
     }
 
     /// Sets the size thresholds up to which collections use their compact encoding.

@@ -8,7 +8,7 @@
 //! must wait, because it may read a key that the second writes.
 
 use super::call::{
-    EXECUTED, NEEDS_LOCKS, NEEDS_TEXT, ScriptCall, Sources, WATCH_FAILED, is_call,
+    EXECUTED, NEEDS_LOCKS, NEEDS_TEXT, NEEDS_TIME, ScriptCall, Sources, WATCH_FAILED, is_call,
     push_length_prefixed, split_answer,
 };
 use super::tally::CommandTally;
@@ -84,8 +84,13 @@ impl Evaluator {
                 // Only the first operation reports why it failed. A later one may have failed
                 // merely because earlier ones used up the time or other resources.
                 if index == 0 {
-                    let needs_text = ran == Err(RetryReason::NotLoaded) && !has_text(&op);
-                    replies.push(&[if needs_text { NEEDS_TEXT } else { NEEDS_LOCKS }]);
+                    replies.push(&[match ran {
+                        Err(RetryReason::NotLoaded) if !has_text(&op) => NEEDS_TEXT,
+                        Err(RetryReason::TimedOut) if site.is_at_home() && !names_keys(&op) => {
+                            NEEDS_TIME
+                        }
+                        _ => NEEDS_LOCKS,
+                    }]);
                 }
                 break;
             }
@@ -120,7 +125,7 @@ impl Evaluator {
     ///
     /// Returns an error if the transaction must be retried, usually under locks. Only that path can
     /// undo a single call that exceeds a limit, or abort all calls for lack of memory. It also
-    /// takes over if the replies exceed `bytes_max` or the time runs out.
+    /// takes over if the replies exceed `bytes_max`.
     #[inline(never)]
     fn run_transaction(
         &mut self,
@@ -149,8 +154,10 @@ impl Evaluator {
             if outcome == CallOutcome::Refused
                 || split_answer(&answer).0.starts_with(b"-OOM")
                 || replies.bytes.len() + answer.len() > bytes_max
-                || context.is_late(false)
             {
+                return Err(RetryReason::MissingKeys);
+            }
+            if context.is_late(false) {
                 return Err(RetryReason::TimedOut);
             }
             push_length_prefixed(&answer, &mut replies.bytes);
@@ -161,7 +168,11 @@ impl Evaluator {
     }
 
     /// Commits the run's effects, or undoes the run if they do not fit in the tables.
-    fn commit(&mut self, index: usize, site: &mut InPlace<'_, Redis>) -> Result<(), Refusal> {
+    pub(crate) fn commit(
+        &mut self,
+        index: usize,
+        site: &mut InPlace<'_, Redis>,
+    ) -> Result<(), Refusal> {
         let workspace = &mut self.workspace;
         let sent = workspace.adds_data().then(|| workspace.effects().bytes());
         let admitted = site.admit(workspace.is_heavy(), sent, || workspace.growth());

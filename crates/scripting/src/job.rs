@@ -12,9 +12,10 @@
 //! aborts the job.
 
 use super::call::{CallList, ScriptCall};
-use super::locked_keys::{KeyFetch, LockedKeySource, LockedKeys, OnMissingKey};
+use super::coroutine::{Coroutine, Slice};
+use super::locked_keys::{KEYS_MAX, KeyFetch, LockedKeySource, LockedKeys, OnMissingKey};
 use super::tally::CommandTally;
-use super::{Evaluator, RetryReason, RunContext, size_limit_error};
+use super::{Evaluator, RetryReason, RunContext};
 use crate::undeclared_keys::{PREDICTED_KEYS_MAX, UndeclaredKeys};
 use quorate_base::ids::{PartitionId, TableSet, TxnId};
 use quorate_batch::machine::TxnCost;
@@ -26,20 +27,22 @@ use quorate_commands::workspace::{REPLAY_MAX, REPLAY_SHORT, ReplayTime};
 use quorate_store::tables::Access;
 use quorate_txn::coordinator::{LockedRead, NextStep};
 use quorate_txn::protocol::{LockKey, LockRequest, TxnPart, Watched};
+use std::cell::RefCell;
 use std::collections::BTreeMap;
+use std::rc::Rc;
 use std::sync::Arc;
 
-/// The maximum number of restarts for missing keys, per call and attempt. Keys that a Runner
+/// The maximum number of restarts for missing keys, per call and attempt. Keys that a long run
 /// fetches without a restart do not count. At the limit, the call fails with an error.
 const ROUNDS_MAX: u32 = 4096;
 
-/// The number of rounds after which speculation is abandoned. The call then moves to a thread that
-/// can block on each missing key.
+/// The number of rounds after which speculation is abandoned. The call then becomes a
+/// [`LongCall`], which can wait for each missing key.
 const GUESSING_ROUNDS_MAX: u32 = 16;
 
 /// The maximum number of times that one attempt rereads all its keys. A script that makes random
 /// choices may use different keys each time.
-const REFRESHES_MAX: u32 = 3;
+pub(crate) const REFRESHES_MAX: u32 = 3;
 
 /// The number of bytes by which a run may grow values before the job pauses the remaining calls. It
 /// bounds the memory that speculative runs use in one round.
@@ -56,8 +59,6 @@ pub struct JobMode {
     /// Whether a run may continue speculatively past a missing key, to discover more keys in one
     /// round. The job may then lock keys that turn out to be unnecessary.
     pub may_guess: bool,
-    /// Whether a call that needs many rounds to find its keys may move to another thread.
-    pub may_move: bool,
 }
 
 /// A list of calls and their progress within a transaction.
@@ -107,8 +108,7 @@ pub enum JobStep {
     Refresh,
     /// Yield, then run the job again. Some calls are done and others remain.
     Yield,
-    /// Run the next call on a dedicated thread, because it needs more than a worker thread's time
-    /// slice.
+    /// Run the next call as a [`LongCall`], because it needs more than a few milliseconds.
     MoreTime,
     /// Abort the transaction without any effect.
     Abort(Refusal),
@@ -210,9 +210,20 @@ impl Job {
         self.stopped.insert(self.next_index(), error);
     }
 
-    /// Runs the remaining calls, and returns the next step. A thread that can block on missing keys
-    /// passes `fetch`, in which case only the next call runs.
-    pub fn run(
+    /// Returns the partition that holds all keys so far, if there is one and the calls must commit
+    /// together. A long program is then better off [in place](crate::long).
+    pub fn home(&self) -> Option<PartitionId> {
+        self.locked.home().filter(|_| !self.may_split() && self.stopped.is_empty())
+    }
+
+    /// Runs the remaining calls, and returns the next step.
+    pub fn run(&mut self, evaluator: &mut Evaluator, context: &mut dyn RunContext) -> JobStep {
+        self.run_calls(evaluator, context, None)
+    }
+
+    /// Like [`Job::run`]. A run that can wait for missing keys passes `fetch`, in which case only the
+    /// next call runs.
+    fn run_calls(
         &mut self,
         evaluator: &mut Evaluator,
         context: &mut dyn RunContext,
@@ -228,7 +239,7 @@ impl Job {
             let ran = match self.stopped.get(&index) {
                 Some(error) => evaluator.fail(error.as_bytes(), out),
                 None => {
-                    let moves = self.done.rounds >= GUESSING_ROUNDS_MAX && self.mode.may_move;
+                    let moves = self.done.rounds >= GUESSING_ROUNDS_MAX;
                     let on_missing = match (moves, &mut fetch) {
                         (true, None) => return JobStep::MoreTime,
                         (true, Some(fetch)) => OnMissingKey::Fetch(fetch),
@@ -260,7 +271,9 @@ impl Job {
                     if calls.ops().len() > 1 {
                         return JobStep::Abort(Refusal::CostLimit);
                     }
-                    self.stop(size_limit_error(evaluator.limits.written));
+                    self.stop(format!(
+                        "ERR the script touches more than {KEYS_MAX} keys in several partitions; give them one hash tag: it had no effect"
+                    ));
                     break;
                 }
                 _ => break,
@@ -337,6 +350,63 @@ impl Job {
     pub fn finish(self) -> (CallResults, Vec<UndeclaredKeys>) {
         let DoneCalls { answers, other_tables, undeclared, .. } = self.done;
         (CallResults { answers, other_tables }, undeclared)
+    }
+}
+
+/// A run of a job's next call that proceeds in slices, on a copy of the job. Dropping it abandons
+/// the run.
+pub struct LongCall {
+    run: Coroutine<(Job, JobStep)>,
+    fetch: Rc<RefCell<Fetch>>,
+}
+
+/// The keys that a paused run waits for, and then their values.
+#[derive(Default)]
+struct Fetch {
+    wanted: Option<BTreeMap<PartitionId, TxnPart>>,
+    shown: Option<Vec<LockedRead>>,
+}
+
+/// The state of a [`LongCall`] after a slice.
+#[derive(Debug)]
+pub enum CallProgress {
+    /// It needs another slice.
+    Running,
+    /// It waits for these keys. Pass them to [`LongCall::on_locked`] before the next slice.
+    NeedsKeys(BTreeMap<PartitionId, TxnPart>),
+    /// It has ended. The job replaces the original.
+    Ended(Box<Job>, JobStep),
+}
+
+impl LongCall {
+    /// Prepares the run. Returns `None` if there is no memory for it.
+    pub fn new(job: &Job, evaluator: &Evaluator) -> Option<LongCall> {
+        let (mut job, mut evaluator) = (job.clone(), evaluator.fork());
+        let fetch = Rc::<RefCell<Fetch>>::default();
+        let shared = fetch.clone();
+        let run = Coroutine::new(move |slices| {
+            let mut fetch = |parts| {
+                shared.borrow_mut().wanted = Some(parts);
+                slices.pause().then(|| shared.borrow_mut().shown.take())?
+            };
+            let step = job.run_calls(&mut evaluator, &mut { slices }, Some(&mut fetch));
+            (job, step)
+        });
+        Some(LongCall { run: run?, fetch })
+    }
+
+    /// Runs for one slice.
+    pub fn resume(&mut self, slice: Slice) -> CallProgress {
+        match (self.run.resume(slice), self.fetch.borrow_mut().wanted.take()) {
+            (Some((job, step)), _) => CallProgress::Ended(Box::new(job), step),
+            (None, Some(parts)) => CallProgress::NeedsKeys(parts),
+            (None, None) => CallProgress::Running,
+        }
+    }
+
+    /// Provides the keys that the run waits for.
+    pub fn on_locked(&mut self, shown: Vec<LockedRead>) {
+        self.fetch.borrow_mut().shown = Some(shown);
     }
 }
 

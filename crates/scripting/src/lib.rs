@@ -9,26 +9,19 @@
 //! writes that it made, are committed afterwards. An aborted run is retried with the same time and
 //! random seed. Replicas apply the effects and never run Lua.
 //!
-//! A *call* is one `EVAL`, `EVALSHA` or `FCALL`. A *run* is one execution of a call. A call takes
-//! one of two paths:
+//! A *call* is one `EVAL`, `EVALSHA` or `FCALL`. A *run* is one execution of a call. A call starts
+//! on the first of three paths that its keys allow, and moves on if that cannot finish it:
 //!
-//! ```text
-//! call -> route -+-> in place -------------------------> commit
-//!                |      | key unavailable, or too slow
-//!                |      v
-//!                +-> lock keys -> run -> none missing -> commit
-//!                       ^          |
-//!                       +----------+ missing keys
-//! ```
+//! | Path | Keys | Locks | Pauses for other requests |
+//! | --- | --- | --- | --- |
+//! | In place (`in_place`) | One Bucket leads them | None | No: it has a few milliseconds |
+//! | In place, [`long`] | In one partition | Taken at the leader, key by key | Yes |
+//! | Under locks ([`job`]) | Anywhere | Taken by a transaction, in rounds | Once it runs long |
 //!
-//! - **In place** (`in_place`): one Bucket (the actor that owns a worker thread's partitions) leads
-//!   all keys that the script uses, and runs it without locks.
-//! - **Under locks** ([`job`]): a transaction locks the declared keys, and any that earlier calls
-//!   predict. If the script uses other keys, they are locked too and the script runs again. Calls
-//!   that share keys can commit as one batch ([`batching`]).
-//!
-//! A worker thread gives a run a few milliseconds. A longer run is retried under locks on a
-//! dedicated thread.
+//! A Bucket is the actor that owns a worker thread's partitions. Under locks, a transaction locks
+//! the declared keys, and any that earlier calls predict. If the script uses other keys, they are
+//! locked too and the script runs again. Calls that share keys can commit as one batch
+//! ([`batching`]).
 //!
 //! # Example
 //!
@@ -48,10 +41,11 @@
 //! | [`call`] | Encoding of calls and their results. |
 //! | [`transaction`] | A `MULTI` as a list of calls. |
 //! | [`route`], [`schedule`] | The choice between the paths, and the order within a pipeline. |
-//! | `in_place` | Execution inside a Bucket. |
+//! | `in_place`, [`long`] | Execution inside a Bucket, at once or in slices. |
 //! | [`job`], `locked_keys` | Execution under locks, and the locked keys. |
 //! | [`batching`], [`undeclared_keys`] | Group commit and key prediction. |
 //! | `evaluator`, [`script`] | A thread's Lua interpreter, and the code that it runs. |
+//! | `coroutine` | Pausing a run after each slice of time. |
 //! | `host` | The implementation of `redis.call`. |
 //! | [`tally`] | The counts of the commands that a run has called. |
 //! | [`cache`], [`libraries`] | Cached scripts and function libraries. |
@@ -63,12 +57,14 @@
 pub mod batching;
 pub mod cache;
 pub mod call;
+mod coroutine;
 mod evaluator;
 mod host;
 mod in_place;
 pub mod job;
 pub mod libraries;
 mod locked_keys;
+pub mod long;
 mod read_ahead;
 pub mod route;
 pub mod schedule;
@@ -77,11 +73,11 @@ pub mod tally;
 pub mod transaction;
 pub mod undeclared_keys;
 
+pub use self::coroutine::Slice;
 pub use self::evaluator::Evaluator;
 use quorate_commands::argv::Argv;
 use quorate_commands::reply::Reply;
 use quorate_commands::spec::Spec;
-use quorate_commands::workspace::SCRIPT_KEYS_MAX;
 use std::time::Duration;
 
 /// The maximum size of a script or library. It is limited because compilation blocks a worker
@@ -127,8 +123,7 @@ enum RetryReason {
 
 fn size_limit_error(written: usize) -> String {
     format!(
-        "ERR the script touches more than {SCRIPT_KEYS_MAX} keys, or writes more than {written} bytes \
-         (limits.transaction): it had no effect"
+        "ERR the script writes more than {written} bytes (limits.transaction): it had no effect"
     )
 }
 

@@ -14,12 +14,18 @@ use quorate_base::ids::{Millis, PartitionId, TABLES, TableIndex};
 use quorate_batch::source::{KeyChange, KeySource, TableChanges};
 use quorate_batch::{Batch, Op};
 use quorate_commands::ttl::ScriptTtls;
-use quorate_commands::workspace::{SCRIPT_KEYS_MAX, Workspace};
+use quorate_commands::workspace::Workspace;
 use quorate_store::key_state::{HeldValue, KeyState};
 use quorate_store::tables::{Access, KeyHasher, KeyRef};
 use quorate_txn::coordinator::LockedRead;
 use quorate_txn::protocol::{LockKey, LockRequest, TxnPart};
 use std::collections::BTreeMap;
+
+/// The maximum number of keys that one transaction may lock for its scripts.
+pub(crate) const KEYS_MAX: usize = 1 << 18;
+
+/// The minimum `COUNT` of a `SCAN`, because each page costs a round trip to its partition.
+const SCAN_COUNT_MIN: i64 = 1_000;
 
 /// The window within which a transaction's reads count as one snapshot, unless a key expired
 /// between them. If the reads span this long or longer, the keys are read again.
@@ -222,13 +228,16 @@ impl LockedKeys {
             return;
         }
         for (at, key) in self.keys.iter().enumerate() {
-            let Some(held) = &key.value else { continue };
+            let Some((held, effects)) = key.value.as_ref().zip(writes.get_mut(&key.partition))
+            else {
+                continue;
+            };
             let name = KeyRef { table: key.table, hash: key.hash, name: &key.name };
             ttls.postpone(
                 (key.partition, name, self.timestamp(at)),
                 (held, key.old_expiry),
                 ms,
-                writes,
+                effects,
             );
         }
     }
@@ -237,6 +246,13 @@ impl LockedKeys {
     fn timestamp(&self, at: usize) -> Millis {
         let (common, count) = self.common;
         if at < count { common } else { self.keys[at].timestamp }
+    }
+
+    /// Returns the partition of all keys so far, if they are in one.
+    pub(super) fn home(&self) -> Option<PartitionId> {
+        let keys = self.keys.iter().map(|key| key.partition);
+        let mut all = keys.chain(self.whole.keys().chain(self.missing.keys()).copied());
+        all.next().filter(|first| all.all(|other| other == *first))
     }
 
     /// Returns whether the run is speculative, that is, whether it has needed a missing key or
@@ -304,7 +320,7 @@ impl LockedKeys {
     /// keys allow.
     fn add_following(&mut self, key: KeyRef<'_>) {
         let mut read_ahead = std::mem::take(&mut self.read_ahead);
-        let room = SCRIPT_KEYS_MAX - self.keys.len() - 1;
+        let room = KEYS_MAX - self.keys.len() - 1;
         for (partition, key) in read_ahead.after_miss(key).take(room) {
             if self.find(key).is_none() {
                 self.add_missing(partition, LockKey::Key(key.table, key.name.to_vec()));
@@ -352,7 +368,7 @@ impl KeySource for LockedKeySource<'_, '_> {
         if let Some(at) = held.find(key) {
             return Some(held.timestamp(at));
         }
-        if held.keys.len() >= SCRIPT_KEYS_MAX || held.name_bytes > held.bytes_max {
+        if held.keys.len() >= KEYS_MAX || held.name_bytes > held.bytes_max {
             return None;
         }
         held.add_missing(partition, LockKey::Key(key.table, key.name.to_vec()));
@@ -400,6 +416,10 @@ impl KeySource for LockedKeySource<'_, '_> {
             }
         }
         held.table_replies.get(&read).map(Vec::as_slice)
+    }
+
+    fn scan_count_min(&self) -> i64 {
+        SCAN_COUNT_MIN
     }
 
     fn expect(&mut self, keys: &mut dyn Iterator<Item = (PartitionId, KeyRef<'_>)>) {

@@ -14,7 +14,7 @@ use super::call::ScriptCall;
 use super::transaction::{Transaction, argv_of};
 use quorate_base::ids::PartitionId;
 use quorate_batch::Op;
-use quorate_batch::machine::covers_partition;
+use quorate_batch::machine::{Scope, covers_partition};
 use quorate_commands::Redis;
 use quorate_commands::argv::ArgvBuf;
 use quorate_commands::plan::{Plan, RoutingContext, plan, route_one};
@@ -90,6 +90,9 @@ impl ProgramRoutes<'_> {
                     return false;
                 }
                 let place = RoutingContext { table: op.head.table, ..self.place };
+                if spec.scope() == Scope::PartitionRead {
+                    return place.slot_map.partitions_of(place.table).iter().all(&mut is_home);
+                }
                 let argv = argv_of(&call, &mut args);
                 match route_one(spec, argv, &place)
                     .map_or_else(|| plan(spec, argv, &place), Plan::One)

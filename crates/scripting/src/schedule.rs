@@ -16,7 +16,9 @@
 //! Scripts on partitions 1, 2 and 1 would thus take three commits in turn. They run as one
 //! transaction under locks instead, if this node has a replica of both partitions.
 
-use super::call::{CallList, NEEDS_LOCKS, NEEDS_TEXT, ScriptCall, Sources, is_call, split_answer};
+use super::call::{
+    CallList, NEEDS_LOCKS, NEEDS_TEXT, NEEDS_TIME, ScriptCall, Sources, is_call, split_answer,
+};
 use super::route::{ProgramRoutes, Site};
 use super::transaction::{self, Step, Transaction, calls_of, is_transaction, names_keys};
 use quorate_base::ids::PartitionId;
@@ -190,19 +192,24 @@ pub fn declined() -> Replies {
 }
 
 /// Returns whether the operation at `index` is a program that has had no effect, and that must run
-/// as a transaction of the commit protocol.
+/// as a transaction of the commit protocol, or as a [long](crate::long) program.
 ///
 /// That includes a `MULTI` whose leader was deposed, but only at the end of its batch. A later
 /// operation may have run, and the retry would follow it.
 #[inline]
 pub fn is_declined(batch: &Batch, index: usize, answer: &[u8]) -> bool {
     match answer {
-        [NEEDS_LOCKS] => is_call(batch.head(index)),
+        [NEEDS_LOCKS | NEEDS_TIME] => is_call(batch.head(index)),
         [b'-', error @ ..] if index + 1 == batch.len() && is_call(batch.head(index)) => {
             is_transaction(&batch.op(index)) && error.starts_with(b"TRYAGAIN")
         }
         _ => false,
     }
+}
+
+/// Returns whether a leader has declined a program only because it runs long.
+pub fn needs_time(result: OpResult<'_>) -> bool {
+    result == OpResult::Answered(&[NEEDS_TIME])
 }
 
 /// Marks the programs whose Bucket lacks a source as deferred. Returns whether there are any. The

@@ -105,6 +105,6 @@ impl ValueBuilder {
     #[inline]
     pub(crate) fn draft(self, form: Form<'_>) -> Draft<'_> {
         let ValueBuilder { thresholds, hasher, now } = self;
-        Draft { form, changed: false, thresholds, hasher, now, garbage: Vec::new() }
+        Draft { form, changed: false, thresholds, hasher, now, garbage: Vec::new(), journal: None }
     }
 }

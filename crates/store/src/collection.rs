@@ -7,6 +7,7 @@
 //! outgrows its size limit (for most types, the [`Thresholds`]) becomes large during the edit. The
 //! per-type modules, such as [`hash`](super::hash), operate on drafts.
 
+use crate::journal::Journal;
 use crate::key::KeyHasher;
 use crate::large::Large;
 use crate::stream::BlockSize;
@@ -94,9 +95,24 @@ pub struct Draft<'e> {
     pub now: Millis,
     /// Parts that were removed from a large collection in bulk and must be freed incrementally.
     pub garbage: Vec<Box<Large>>,
+    /// The earlier state of a large collection, if the edit may be undone.
+    pub(crate) journal: Option<&'e mut Journal>,
 }
 
 impl Draft<'_> {
+    /// Returns the large form, in order to change one member of it, or any if `member` is `None`.
+    #[inline]
+    pub(crate) fn large_for(&mut self, member: Option<&[u8]>) -> Option<&mut Large> {
+        match &mut self.form {
+            Form::Packed(..) => None,
+            Form::Grown(large) => Some(large),
+            Form::Large(large) => {
+                self.journal.iter_mut().for_each(|journal| journal.before_change(large, member));
+                Some(large)
+            }
+        }
+    }
+
     /// Returns whether the collection is empty, in which case its key is removed. A stream never
     /// counts as empty.
     #[inline]

@@ -170,7 +170,7 @@ impl HashMut<'_> {
                 && packed.as_ref().len() / 2 <= limits.hash_entries;
             if fits && let Ok(new) = packed.set_pair(Element::new(field), Element::new(value)) {
                 if packed.as_ref().len() / 2 > limits.hash_entries {
-                    self.grow();
+                    self.grow(None);
                 }
                 return new;
             }
@@ -202,7 +202,7 @@ impl HashMut<'_> {
     fn put(&mut self, field: &[u8], value: &[u8], expires: Option<Millis>) -> bool {
         self.0.changed = true;
         let now = self.0.now;
-        self.grow().is_some_and(|fields| {
+        self.grow(Some(field)).is_some_and(|fields| {
             let hides = hides(fields, field, now);
             fields.insert(field, value, expires) || hides
         })
@@ -214,7 +214,8 @@ impl HashMut<'_> {
             Form::Packed(_, bytes) => PackedMut::new(bytes).remove_pair(Element::new(field)),
             _ => {
                 let now = self.0.now;
-                self.grow().is_some_and(|fields| !hides(fields, field, now) && fields.remove(field))
+                self.grow(Some(field))
+                    .is_some_and(|fields| !hides(fields, field, now) && fields.remove(field))
             }
         };
         self.0.changed |= removed;
@@ -222,7 +223,8 @@ impl HashMut<'_> {
     }
 
     /// Returns the large form, converting a packed hash first.
-    fn grow(&mut self) -> Option<&mut Fields> {
+    /// `member` is the only member that the caller will change, if there is one.
+    fn grow(&mut self, member: Option<&[u8]>) -> Option<&mut Fields> {
         if let Form::Packed(_, bytes) = &mut self.0.form {
             let mut fields = Fields::new(self.0.hasher);
             for (name, value) in Packed::new(bytes).pairs() {
@@ -230,13 +232,9 @@ impl HashMut<'_> {
             }
             self.0.form = Form::Grown(Box::new(Large::Hash(fields)));
         }
-        match &mut self.0.form {
-            Form::Large(Large::Hash(fields)) => Some(fields),
-            Form::Grown(large) => match &mut **large {
-                Large::Hash(fields) => Some(fields),
-                _ => None,
-            },
-            Form::Large(_) | Form::Packed(..) => None,
+        match self.0.large_for(member)? {
+            Large::Hash(fields) => Some(fields),
+            _ => None,
         }
     }
 }

@@ -63,6 +63,7 @@ pub mod glob;
 pub mod hash;
 pub mod image;
 pub mod item;
+mod journal;
 mod key;
 pub mod key_state;
 pub mod large;

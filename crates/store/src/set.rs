@@ -147,7 +147,7 @@ impl SetMut<'_> {
                     let mut integers = IntSetMut::new(bytes);
                     let new = integers.insert(integer);
                     if integers.as_ref().len() > self.0.thresholds.set_integers {
-                        self.grow();
+                        self.grow(None);
                     }
                     return new;
                 }
@@ -176,7 +176,7 @@ impl SetMut<'_> {
                 return true;
             }
         }
-        self.grow().is_some_and(|members| members.insert(member))
+        self.grow(Some(member)).is_some_and(|members| members.insert(member))
     }
 
     /// Removes a member. Returns whether it was present.
@@ -192,14 +192,15 @@ impl SetMut<'_> {
                 index.into_iter().for_each(|index| packed.remove(index));
                 index.is_some()
             }
-            _ => self.grow().is_some_and(|members| members.remove(member)),
+            _ => self.grow(Some(member)).is_some_and(|members| members.remove(member)),
         };
         self.0.changed |= removed;
         removed
     }
 
     /// Returns the large encoding, converting a small set first.
-    fn grow(&mut self) -> Option<&mut MemberSet> {
+    /// `member` is the only member that the caller will change, if there is one.
+    fn grow(&mut self, member: Option<&[u8]>) -> Option<&mut MemberSet> {
         if matches!(self.0.form, Form::Packed(..)) {
             let mut members = MemberSet::new(self.0.hasher);
             self.as_ref().for_each(|member| {
@@ -207,13 +208,9 @@ impl SetMut<'_> {
             });
             self.0.form = Form::Grown(Box::new(Large::Set(members)));
         }
-        match &mut self.0.form {
-            Form::Large(Large::Set(members)) => Some(members),
-            Form::Grown(large) => match &mut **large {
-                Large::Set(members) => Some(members),
-                _ => None,
-            },
-            Form::Large(_) | Form::Packed(..) => None,
+        match self.0.large_for(member)? {
+            Large::Set(members) => Some(members),
+            _ => None,
         }
     }
 }

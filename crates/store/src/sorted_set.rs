@@ -274,7 +274,7 @@ impl SortedSetMut<'_> {
     pub fn reserve(&mut self, members: usize, longest: usize) {
         let limits = self.0.thresholds;
         if members > limits.sorted_set_entries || longest > limits.sorted_set_value {
-            self.grow();
+            self.grow(None);
         }
     }
 
@@ -283,7 +283,7 @@ impl SortedSetMut<'_> {
     pub fn reserve_distinct(&mut self, members: usize, longest: usize) {
         if self.as_ref().is_empty() && members > self.0.thresholds.sorted_set_entries {
             let hasher = self.0.hasher;
-            if let Some(set) = self.grow() {
+            if let Some(set) = self.grow(None) {
                 *set = SortedSet::with_capacity(hasher, members);
             }
         }
@@ -309,7 +309,7 @@ impl SortedSetMut<'_> {
                 return old;
             }
         }
-        self.grow().and_then(|set| set.insert(member, score))
+        self.grow(Some(member)).and_then(|set| set.insert(member, score))
     }
 
     /// Removes a member and returns its score.
@@ -324,7 +324,7 @@ impl SortedSetMut<'_> {
                     score
                 })
             }
-            _ => self.grow().and_then(|set| set.remove(member)),
+            _ => self.grow(Some(member)).and_then(|set| set.remove(member)),
         };
         self.0.changed |= removed.is_some();
         removed
@@ -351,13 +351,14 @@ impl SortedSetMut<'_> {
             packed.remove_range(indexes);
             return ranks.len();
         }
-        self.grow().map_or(0, |set| {
+        self.grow(None).map_or(0, |set| {
             set.remove_ranks(ranks, usize::MAX, |entry| visit(entry.member, entry.score))
         })
     }
 
     /// Returns the large encoding, converting a packed set first.
-    fn grow(&mut self) -> Option<&mut SortedSet> {
+    /// `member` is the only member that the caller will change, if there is one.
+    fn grow(&mut self, member: Option<&[u8]>) -> Option<&mut SortedSet> {
         if let Form::Packed(_, bytes) = &mut self.0.form {
             let mut set = SortedSet::new(self.0.hasher);
             for (member, score) in Packed::new(bytes).scores() {
@@ -365,13 +366,9 @@ impl SortedSetMut<'_> {
             }
             self.0.form = Form::Grown(Box::new(Large::SortedSet(Box::new(set))));
         }
-        match &mut self.0.form {
-            Form::Large(Large::SortedSet(set)) => Some(set),
-            Form::Grown(large) => match &mut **large {
-                Large::SortedSet(set) => Some(set),
-                _ => None,
-            },
-            Form::Large(_) | Form::Packed(..) => None,
+        match self.0.large_for(member)? {
+            Large::SortedSet(set) => Some(set),
+            _ => None,
         }
     }
 }

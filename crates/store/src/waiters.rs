@@ -241,6 +241,12 @@ impl Waiters {
         self.count == 0
     }
 
+    /// Returns whether a client waits on the key, or may yet rejoin its queue.
+    pub fn is_awaited(&self, table: TableIndex, hash: u64) -> bool {
+        self.keys.contains_key(&(table, hash))
+            || self.roll.holds((table, hash), &self.suspected_nodes)
+    }
+
     /// Returns the number of waiters. A client counts once for each of its keys.
     pub fn len(&self) -> usize {
         self.count

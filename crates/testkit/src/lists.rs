@@ -5,7 +5,9 @@
 //! observed.
 
 use quorate_base::ids::{Millis, PartitionId, TableIndex};
-use quorate_batch::machine::{Answered, Scope, StateMachine};
+use quorate_batch::machine::{
+    Administration, Answered, Blocking, Costs, Eventual, Scope, StateMachine, Transactional,
+};
 use quorate_batch::refusal::Refusal;
 use quorate_batch::{Batch, Op, OpCode, OpHead};
 use quorate_store::tables::{Access, KeyHasher, Tables};
@@ -58,9 +60,6 @@ impl StateMachine for Lists {
         code.0 <= 4 || code == EXPIRE
     }
 
-    fn uses_clock(op: &Op<'_>) -> bool {
-        op.head.code == EXPIRE
-    }
     fn access(code: OpCode) -> Access {
         if matches!(code, READ | WATCH) { Access::Read } else { Access::Write }
     }
@@ -71,9 +70,6 @@ impl StateMachine for Lists {
         let tags = usize::from(Self::access(op.head.code) == Access::Write);
         let keys = op.args.len() - tags;
         op.args.iter().take(keys).for_each(|key| visit(op.head.table, key));
-    }
-    fn has_failed(reply: &[u8]) -> bool {
-        reply == FAILED
     }
     fn run(op: &Op<'_>, tables: &mut Tables, now: Millis, reply: &mut Vec<u8>) {
         let table = op.head.table;
@@ -111,6 +107,35 @@ impl StateMachine for Lists {
             reply.extend_from_slice(&list);
         }
     }
+    fn refuse(refusal: &Refusal, reply: &mut Vec<u8>) {
+        match refusal {
+            Refusal::Unknown(_) => reply.extend_from_slice(b"unknown"),
+            _ => reply.extend_from_slice(b"refused"),
+        }
+    }
+}
+
+impl Costs for Lists {
+    fn returns_values(_: &Op<'_>) -> bool {
+        true
+    }
+}
+
+impl Administration for Lists {}
+
+impl Eventual for Lists {}
+
+impl Blocking for Lists {}
+
+impl Transactional for Lists {
+    fn uses_clock(op: &Op<'_>) -> bool {
+        op.head.code == EXPIRE
+    }
+
+    fn has_failed(reply: &[u8]) -> bool {
+        reply == FAILED
+    }
+
     fn conclude(
         op: &Op<'_>,
         answers: &[Answered<'_>],
@@ -140,15 +165,6 @@ impl StateMachine for Lists {
         for Answered { op, .. } in answers.iter().filter(|_| appends) {
             let args: Vec<&[u8]> = op.args.iter().chain([tag]).collect();
             follows(OpHead { code: APPEND, ..op.head }, &args);
-        }
-    }
-    fn returns_values(_: &Op<'_>) -> bool {
-        true
-    }
-    fn refuse(refusal: &Refusal, reply: &mut Vec<u8>) {
-        match refusal {
-            Refusal::Unknown(_) => reply.extend_from_slice(b"unknown"),
-            _ => reply.extend_from_slice(b"refused"),
         }
     }
 }

@@ -123,6 +123,11 @@ impl LockTable {
         lock.holders.push(Holder { txn, age, access: lock_request.access });
     }
 
+    /// Returns the holders of a key's lock, or `None` if the key has neither holders nor waiters.
+    pub fn holders(&self, table: TableIndex, key: &[u8]) -> Option<&[Holder]> {
+        Some(&self.locks.get(&BorrowedLockKey(table, key))?.holders)
+    }
+
     /// Returns whether the transaction holds a lock on the key.
     pub fn holds(&self, lock_key: &LockKey, txn: TxnId) -> bool {
         self.lock(lock_key).is_some_and(|lock| lock.holders.iter().any(|held| held.txn == txn))

@@ -4,6 +4,7 @@ use super::Bucket;
 use crate::actors::time_slice::TimeSlice;
 use quorate_base::ids::Now;
 use quorate_batch::{Batch, Replies};
+use quorate_commands::pop_run::{POP_RUN, ends_run};
 use quorate_commands::scripts::{KILL, REVOKE};
 use quorate_partition::bucket::Executed;
 use quorate_scripting::call::is_call;
@@ -19,6 +20,7 @@ impl Bucket {
         let first = batch.heads().next().map(|head| head.code);
         match (first, &self.worker) {
             (Some(KILL | REVOKE), _) => self.control_scripts(batch, replies),
+            (Some(POP_RUN), _) => self.core.execute_pops(batch, ends_run, now, &mut self.out),
             (_, Some(worker)) if batch.heads().any(is_call) => {
                 let mut evaluator = worker.scripts.evaluator.borrow_mut();
                 let turn = &mut TimeSlice::new(worker, Instant::now());

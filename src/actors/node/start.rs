@@ -11,6 +11,7 @@ use crate::actors::console::{self, Console};
 use crate::actors::coordinator::{self, Coordinator};
 use crate::actors::governor::NodeMemory;
 use crate::actors::lock_manager::{self, LockManager};
+use crate::actors::long_scripts::LongScripts;
 use crate::actors::map_store::{self, MapStore, MapStoreSetup};
 use crate::actors::messages::bucket::BucketAddress;
 use crate::actors::metrics::{self, Metrics, RejectedConnections};
@@ -19,7 +20,6 @@ use crate::actors::replica_manager::{
     Connector, Identity, LoggedReplica, ReplicaManager, Replicas,
 };
 use crate::actors::router::{LocalActors, Router, WorkerActors, bucket_index};
-use crate::actors::runner::RunnerPool;
 use crate::actors::sentinel::{self, Sentinel};
 use crate::actors::snapshot_store::{self, SnapshotStore};
 use crate::actors::thread::Thread;
@@ -46,7 +46,7 @@ use quorate_commands::Redis;
 use quorate_commands::node_query::ShutdownMode;
 use quorate_config::{Config, Limits, digest};
 use quorate_partition::{Partition, bucket as core};
-use quorate_scripting::{Evaluator, ScriptLimits};
+use quorate_scripting::ScriptLimits;
 use quorate_store::tables::KeyHasher;
 use quorate_txn::coordinator::Transactions;
 use quorate_wal::Directory;
@@ -150,7 +150,7 @@ pub async fn start(
     let users = UserStore::open(config.clone(), id, declared, env, layout.files.clone())?;
     let lua_seed = random().map_err(|error| Error::Io("seeding Lua's hash".into(), error))?;
     let lua_seed = u64::from_le_bytes(lua_seed);
-    let setup = setup(&config, &own, env, lua_seed, &users, credentials.clone(), shutdown);
+    let setup = setup(&config, env, lua_seed, &users, credentials.clone(), shutdown);
     setup.slot_map.assign(&map.schema, map.closed_tables());
     let disk_monitor = metrics::DiskMonitor::start(
         &layout.files,
@@ -383,11 +383,9 @@ async fn open_when_disk_has_space(
     Err(error)
 }
 
-/// Builds the settings shared by the worker threads. Also starts the Runners, which need no other
-/// actor.
+/// Builds the settings shared by the worker threads.
 fn setup(
     config: &Config,
-    own: &quorate_config::Node,
     env: NodeEnv,
     lua_seed: u64,
     users: &UserStore,
@@ -400,19 +398,13 @@ fn setup(
     let scripts = ScriptLimits { written, key, value };
     let [process, memory] =
         [config.process_memory, config.node_memory].map(|bytes| Memory(bytes as usize));
-    let (id, places) = (own.id, slot_map.clone());
-    let runners = RunnerPool::start(move || {
-        quorate_logging::set_node(id);
-        quorate_base::meter::set_limits(memory.request_limits());
-        Evaluator::new(places.clone(), hasher, scripts, lua_seed)
-    });
     WorkerSetup {
         slot_map,
         hasher,
         catalog: config.catalog(),
         scripts,
         lua_seed,
-        runners,
+        long_scripts: LongScripts::default(),
         users: users.users(),
         shutdown,
         credentials,

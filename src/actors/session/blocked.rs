@@ -6,8 +6,9 @@
 //! disconnect.
 
 use super::executor::ReplyLimit;
+use super::guard::surely_passes;
 use super::input::Input;
-use super::outcome::{stopping, write_result};
+use super::outcome::{into_replies, stopping, write_result};
 use super::request::UNCHARGED_BYTES_MAX;
 use super::retry::{execute_on_leader, send};
 use super::{Session, place};
@@ -20,10 +21,12 @@ use quorate_base::rules::{Rule, enabled};
 use quorate_batch::Replies;
 use quorate_batch::retry::{BlockedBackoff, RetryBudget};
 use quorate_cluster::presence::Period;
+use quorate_commands::argv::Argv;
 use quorate_commands::blocked::{BlockedCall, Pop, QueuedKey, is_failure, is_nil};
 use quorate_commands::is_replaced;
+use quorate_commands::pop_run::{PopRun, final_replies};
 use quorate_commands::reply::Reply;
-use quorate_commands::spec::WRITE;
+use quorate_commands::spec::{self, WRITE};
 use quorate_transport::stream::HALF_CLOSE_GRACE;
 use quorate_txn::protocol::{TxnRequest, TxnResult};
 use std::future::poll_fn;
@@ -126,6 +129,10 @@ impl Hangup {
 impl Session {
     /// Serves a blocking command with a timeout of `ms` milliseconds, or no timeout if 0.
     pub(super) async fn block(&mut self, mut call: BlockedCall, ms: u64) -> io::Result<()> {
+        if !self.input.is_empty() && self.pop_without_waiting(&call).await? {
+            self.entry.login.ongoing.take();
+            return self.write_out().await;
+        }
         let now = Instant::now();
         let hangup = Hangup { patient_until: Some(now + HALF_CLOSE_GRACE), timer: None };
         let until = now.checked_add(Duration::from_millis(ms)).filter(|_| ms > 0);
@@ -147,6 +154,41 @@ impl Session {
         }
         self.out.extend_from_slice(&reply);
         self.write_out().await
+    }
+
+    /// Tries a pop together with the pops that follow it in the input, as a [`PopRun`]. Returns
+    /// whether the first has been answered. The answered ones are then no longer in the input.
+    async fn pop_without_waiting(&mut self, first: &BlockedCall) -> io::Result<bool> {
+        if self.mute || self.state.has_modes || !self.is_login_current() {
+            return Ok(false);
+        }
+        let Session { input, state, worker, executor, out, .. } = self;
+        let (mut run, place) = (PopRun::default(), place(&state.client, worker));
+        let mut add = |argv: Argv<'_>| {
+            spec::find(argv).is_some_and(|spec| {
+                surely_passes(spec, argv, state, worker) && run.push(spec, argv, &place)
+            })
+        };
+        if add(first.argv()) {
+            input.peek(add);
+        }
+        let Some((partition, batch)) = run.into_request() else { return Ok(false) };
+        let (router, period) = (&worker.router, executor.period());
+        let outcome =
+            router.execute_for(period, router.route(partition), batch, Replies::default());
+        let (_, replies) = into_replies(outcome.await)?;
+        let mut replies = final_replies(&replies);
+        let Some(reply) = replies.next() else { return Ok(false) };
+        out.extend_from_slice(reply);
+        for reply in replies {
+            let Some(spec) = input.next().ok().flatten().and_then(spec::find) else { break };
+            worker.statistics.count_call(spec);
+            worker.statistics.note_reply(Some(spec), reply);
+            state.client.usage.commands += 1;
+            out.extend_from_slice(reply);
+        }
+        input.consume();
+        Ok(true)
     }
 
     /// Sends a consumer's check-in, unless the client may not write now. The future completes when

@@ -418,7 +418,7 @@ async fn ask_peers(worker: &WorkerState, code: OpCode, flags: &[u8], until: Inst
 }
 
 fn stats(worker: &WorkerState, libraries: &Libraries, reply: &mut Reply<'_>) {
-    let running = worker.setup.runners.running(true).min_by_key(|running| running.since);
+    let running = worker.setup.long_scripts.running(true).min_by_key(|running| running.since);
     reply.map(2);
     reply.bulk(b"running_script");
     match running.as_ref().and_then(|running| Some((running, running.function.as_ref()?))) {

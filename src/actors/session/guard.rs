@@ -248,6 +248,21 @@ pub(super) fn authorise(
     }
 }
 
+/// Returns whether [`authorise`] would pass a data command without any other effect. False does not
+/// mean that the command is denied.
+pub(super) fn surely_passes(
+    spec: &'static Spec,
+    argv: Argv<'_>,
+    state: &State,
+    worker: &WorkerState,
+) -> bool {
+    state.guard.surely_allows(spec, argv)
+        && !worker.pauses.applies_to(spec, None)
+        && !state.client.topics.any()
+        && !worker.monitors.any()
+        && worker.node.accepts_all()
+}
+
 /// Applies [`check_state`] to a connection that may have an open `MULTI`.
 #[cold]
 #[inline(never)]

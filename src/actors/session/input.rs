@@ -62,6 +62,20 @@ impl Input {
         self.parser.next(&self.buffer, &self.limits)
     }
 
+    /// Passes the complete requests in the buffer to `visit` until it returns false. They stay in the
+    /// buffer, which must begin with a request.
+    pub(super) fn peek(&self, mut visit: impl FnMut(Argv<'_>) -> bool) {
+        let mut parser = RequestParser::new();
+        while parser.next(&self.buffer, &self.limits).is_ok_and(|argv| argv.is_some_and(&mut visit))
+        {
+        }
+    }
+
+    /// Returns whether the buffer is empty.
+    pub(super) fn is_empty(&self) -> bool {
+        self.buffer.is_empty()
+    }
+
     /// Removes the requests that [`Input::next`] has returned.
     #[inline]
     pub(super) fn consume(&mut self) {

@@ -16,7 +16,7 @@ use crate::actors::messages::execute::Outcome;
 use crate::actors::worker::WorkerState;
 use quorate_base::ids::PartitionId;
 use quorate_base::rules::{Rule, enabled};
-use quorate_batch::machine::StateMachine;
+use quorate_batch::machine::{Administration, StateMachine};
 use quorate_batch::refusal::Refusal;
 use quorate_batch::retry::RetryBudget;
 use quorate_batch::round::Redirect;
@@ -27,7 +27,7 @@ use quorate_commands::plan::{self, Plan};
 use quorate_commands::spec::Spec;
 use quorate_commands::{Redis, spec};
 use quorate_scripting::call::is_call;
-use quorate_scripting::schedule::is_declined;
+use quorate_scripting::schedule::{is_declined, needs_time};
 use quorate_scripting::transaction::{is_transaction, names_keys};
 use std::borrow::BorrowMut;
 use std::io;
@@ -211,7 +211,8 @@ impl Retry {
             let (count, mut programs) =
                 ((first..batch.len()).take_while(is_waiting_script).count(), Batch::new());
             (first..first + count.max(1)).for_each(|index| programs.push_op(&batch.op(index)));
-            return caller.run(programs, self.allowance, self.period, &self.worker).await;
+            let home = needs_time(redirect.last_result(first)).then_some(op.head.partition);
+            return caller.run(programs, home, (self.allowance, self.period), &self.worker).await;
         }
         let Some((spec, args)) = self.command_of(&op) else {
             let mut replies = Replies::default();

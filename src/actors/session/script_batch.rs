@@ -1,44 +1,38 @@
-//! Script calls that run under locks. A task drives each [`Job`] between the Coordinator, the
-//! worker thread's Lua evaluator and a Runner. Calls that need the same keys are batched into one
+//! Script calls that run under locks. A task drives each [`Job`] between the Coordinator and the
+//! worker thread's Lua evaluator. Calls that need the same keys are batched into one
 //! transaction.
 
+use crate::actors::long_scripts::{KILLED, PermitQueue, QUEUE_GRACE, log_busy, timed_out};
 use crate::actors::messages::coordinator::{BeginInteractive, Proceed, TxnEvent};
-use crate::actors::runner::{RunLong, RunnerEvent, RunnerTurns};
-use crate::actors::time_slice::{TimeSlice, answer_script};
-use crate::actors::worker::{ScriptClient, ScriptTxnResult, WorkerState};
+use crate::actors::time_slice::{TimeSlice, await_long_slice, long_slice};
+use crate::actors::worker::{ScriptClient, ScriptTxnResult, Unanswered, WorkerState};
 use futures::future::join_all;
 use quorate_base::ids::{PartitionId, TableIndex, TxnId};
 use quorate_batch::Replies;
 use quorate_batch::refusal::Refusal;
 use quorate_batch::retry::{RetryBudget, WaitLimits};
 use quorate_cluster::presence::Period;
-use quorate_commands::reply::Reply;
 use quorate_scripting::batching::{
     CallGroup, GroupSplit, QueuedCall, ReadyBatch, TxnBatchId, split,
 };
 use quorate_scripting::call::CallList;
-use quorate_scripting::job::{CallResults, Job, JobMode, JobStep};
+use quorate_scripting::job::{CallProgress, CallResults, Job, JobMode, JobStep, LongCall};
 use quorate_txn::coordinator::{LockedRead, NextStep};
 use quorate_txn::protocol::{TxnPart, TxnResult, Watched};
 use std::collections::BTreeMap;
 use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::sync::mpsc::SyncSender;
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
-use tokio::time::{Instant, interval, timeout};
+use tokio::time::{Instant, timeout};
 
 /// How long a running batch delays the next batch for the same keys. After that, the next batch
 /// waits for the locks, with a timeout.
 const HOLD_BACK_MAX: Duration = Duration::from_millis(100);
 
-/// How often a call on a Runner is checked, to split its batch or to mark its keys as `BUSY` when
-/// it runs for too long.
-const CHECK_INTERVAL: Duration = Duration::from_millis(20);
-
-/// How long a script on a Runner waits for a key's lock before the run is abandoned. The lock's
-/// holder may itself be waiting for the Runner.
+/// How long a long call waits for a key's lock before the run is abandoned. The lock's holder may
+/// itself be waiting for the call's permit.
 const FETCH_MAX: Duration = Duration::from_millis(250);
 
 /// A batch is split once one call has delayed the other calls, and held their keys, for this long.
@@ -47,29 +41,39 @@ const SPLIT_AFTER: Duration = Duration::from_millis(250);
 /// A batch is also split once its calls have run for this long in total.
 const BATCH_TIME_MAX: Duration = Duration::from_secs(1);
 
-/// A call waits for a free Runner for this much longer than `limits.script_time`.
-const QUEUE_GRACE: Duration = Duration::from_secs(1);
-
 const STOPPING: TxnResult = TxnResult::Unknown(Refusal::Stopping);
+
+/// The terms on which calls run under locks.
+#[derive(Clone, Copy)]
+pub(super) struct Terms<'a> {
+    /// Whether independent calls wait for locks and leaders for the full timeout. Otherwise their
+    /// transaction is refused after a short wait. The caller can then split it, so that one locked
+    /// key does not delay all calls.
+    pub waits_together: bool,
+    /// Whether a program that runs long may end with [`Unanswered::Long`].
+    pub may_return: bool,
+    pub queue: &'a PermitQueue,
+    pub period: Period,
+}
 
 /// Runs a client's calls, batched with other clients' calls that need the same keys.
 pub(super) async fn join(
     worker: &Rc<WorkerState>,
     calls: CallList,
     budget: RetryBudget,
-    turns: Rc<RunnerTurns>,
+    queue: Rc<PermitQueue>,
     period: Period,
 ) -> ScriptTxnResult {
     let place = worker.setup.routing_context(TableIndex::default(), false);
     let key_hashes = worker.scripts.predicted_keys.borrow().key_hashes(&calls, &place);
     let (sender, result) = oneshot::channel();
-    let client = ScriptClient { result: sender, budget, turns, period };
+    let client = ScriptClient { result: sender, budget, queue, period };
     let ready =
         worker.scripts.txn_batches.borrow_mut().submit(QueuedCall { calls, key_hashes, client });
     if let Some(ready) = ready {
         actix_rt::spawn(run_batch(worker.clone(), ready));
     }
-    result.await.unwrap_or(Err(STOPPING))
+    result.await.unwrap_or(Err(Unanswered::Ended(STOPPING)))
 }
 
 async fn run_batch(worker: Rc<WorkerState>, (id, clients): ReadyBatch<ScriptClient>) {
@@ -83,21 +87,21 @@ async fn run_batch(worker: Rc<WorkerState>, (id, clients): ReadyBatch<ScriptClie
 
 /// Runs a group of calls as one transaction and answers its clients. A refused group is retried in
 /// parts.
-async fn serve(worker: &WorkerState, mut group: CallGroup<ScriptClient>) {
+async fn serve(worker: &Rc<WorkerState>, mut group: CallGroup<ScriptClient>) {
     let mut calls = CallList::default();
     group.clients.iter().for_each(|one| calls.extend(&one.calls, 0..one.calls.ops().len()));
     // The group has the earliest deadline of its clients, and its parts inherit that deadline.
     let mut budget = group.clients.iter().map(|one| one.client.budget).max().unwrap_or_default();
-    // A group that waits for a Runner is soon split, so any of its users can stand for it.
+    // A group that waits for a permit is soon split, so any of its users can stand for it.
     let Some(first) = group.clients.first() else { return };
     // A refused group is split, so that only the calls from before an absence fail.
     let period = group.clients.iter().map(|one| one.client.period).min().unwrap_or_default();
-    let result =
-        run(worker, calls, None, group.waits_together, &mut budget, &first.client.turns, period)
-            .await;
+    let (waits_together, queue) = (group.waits_together, &*first.client.queue);
+    let terms = Terms { waits_together, may_return: true, queue, period };
+    let result = run(worker, calls, None, terms, &mut budget).await;
     group.clients.iter_mut().for_each(|one| one.client.budget = budget);
     let (answered, retried) = match &result {
-        Err(TxnResult::Refused(refusal)) => {
+        Err(Unanswered::Ended(TxnResult::Refused(refusal))) => {
             let GroupSplit { retried, refused } = split(group, refusal, &worker.setup.slot_map);
             (refused, retried)
         }
@@ -106,7 +110,7 @@ async fn serve(worker: &WorkerState, mut group: CallGroup<ScriptClient>) {
     let mut next = 0..;
     for QueuedCall { calls, client, .. } in answered {
         // If the client has disconnected, the result is dropped.
-        let _ = client.result.send(result.as_ref().map_err(TxnResult::clone).map(|all| {
+        let _ = client.result.send(result.as_ref().map_err(Unanswered::clone).map(|all| {
             let mut answers = Replies::default();
             let own = next.by_ref().take(calls.ops().len());
             own.for_each(|index| answers.push(all.answers.get(index)));
@@ -124,28 +128,21 @@ fn release(worker: &Rc<WorkerState>, id: TxnBatchId) {
 }
 
 /// Runs calls as one transaction. For a `MULTI`, `watched` has the keys that must be unchanged.
-///
-/// If the calls are independent of each other, the transaction is refused after a short wait for
-/// locks or a leader. The caller can then split it, so that one locked key does not delay all
-/// calls. With `waits_together`, the transaction waits for the full timeout instead.
 pub(super) async fn run(
-    worker: &WorkerState,
+    worker: &Rc<WorkerState>,
     calls: CallList,
     watched: Option<Vec<(PartitionId, Watched)>>,
-    waits_together: bool,
+    terms: Terms<'_>,
     budget: &mut RetryBudget,
-    turns: &RunnerTurns,
-    period: Period,
 ) -> ScriptTxnResult {
     let (calls, predictions) = (Arc::new(calls), &worker.scripts.predicted_keys);
     let place = worker.setup.routing_context(TableIndex::default(), false);
-    // The simulator has no threads for Runners.
-    let (is_atomic, may_move) = (watched.is_some(), !cfg!(feature = "simulation"));
-    let mut mode = JobMode { is_atomic, waits_together, may_guess: true, may_move };
+    let (is_atomic, waits_together) = (watched.is_some(), terms.waits_together);
+    let mut mode = JobMode { is_atomic, waits_together, may_guess: true };
     let first_begun = Instant::now();
     loop {
-        if !worker.router.gate.pass(period).await {
-            return Err(TxnResult::Refused(Refusal::Absent));
+        if !worker.router.gate.pass(terms.period).await {
+            return Err(Unanswered::Ended(TxnResult::Refused(Refusal::Absent)));
         }
         let has_predictions = predictions.borrow().expects_more(&calls);
         let mut parts = predictions.borrow().initial_locks(&calls, &place);
@@ -159,8 +156,8 @@ pub(super) async fn run(
         let begun = Instant::now();
         let mut driver = BatchDriver {
             worker,
-            turns,
-            period,
+            terms,
+            home: None,
             job,
             limits,
             event_sender: Some(sender),
@@ -175,10 +172,13 @@ pub(super) async fn run(
             learned.into_iter().for_each(|prediction| predictions.borrow_mut().learn(prediction));
             return Ok(results);
         };
-        let TxnResult::Refused(refusal) = &ended else { return Err(ended) };
+        let TxnResult::Refused(refusal) = &ended else { return Err(Unanswered::Ended(ended)) };
+        if let Some(home) = driver.home {
+            return Err(Unanswered::Long(home));
+        }
         if *refusal == Refusal::Replaced && worker.may_plan_again(first_begun) {
             match watched.iter().flatten().any(|(id, _)| place.slot_map.is_replaced(*id)) {
-                true => return Err(TxnResult::Changed),
+                true => return Err(Unanswered::Ended(TxnResult::Changed)),
                 false => continue,
             }
         }
@@ -186,7 +186,7 @@ pub(super) async fn run(
         // The transaction may have failed because of a predicted key that no call needs.
         let was_speculative = mode.may_guess && (has_predictions || driver.job.has_guessed());
         if !was_speculative || driver.job.may_split() {
-            return Err(ended);
+            return Err(Unanswered::Ended(ended));
         }
         predictions.borrow_mut().forget(&calls);
         mode.may_guess = false;
@@ -194,9 +194,10 @@ pub(super) async fn run(
 }
 
 struct BatchDriver<'a> {
-    worker: &'a WorkerState,
-    turns: &'a RunnerTurns,
-    period: Period,
+    worker: &'a Rc<WorkerState>,
+    terms: Terms<'a>,
+    /// The partition in which the job should run instead, once it is being aborted for that reason.
+    home: Option<PartitionId>,
     job: Job,
     limits: WaitLimits,
     /// The event sender, which is passed to the Coordinator with the first lock request. A job
@@ -220,6 +221,11 @@ impl BatchDriver<'_> {
                 matches!(needs, JobStep::Keys(_) | JobStep::Yield | JobStep::MoreTime);
             if is_unfinished && self.job.may_split() && self.spent_by_all >= BATCH_TIME_MAX {
                 needs = JobStep::Abort(Refusal::Busy);
+            } else if matches!(needs, JobStep::MoreTime)
+                && self.terms.may_return
+                && let Some(home) = self.job.home()
+            {
+                (self.home, needs) = (Some(home), JobStep::Abort(Refusal::Busy));
             }
             let txn_event = match needs {
                 JobStep::Commit(_) if self.attempt.is_none() => return Ok(()),
@@ -238,7 +244,7 @@ impl BatchDriver<'_> {
                     needs = self.run_here();
                     continue;
                 }
-                JobStep::MoreTime => match self.run_on_runner().await {
+                JobStep::MoreTime => match self.run_long().await {
                     Ok(next) => {
                         needs = next;
                         continue;
@@ -263,7 +269,7 @@ impl BatchDriver<'_> {
         let Some(events) = self.event_sender.take() else {
             return self.request_step(NextStep::Extend(parts)).await;
         };
-        let (parts, limits, period) = (parts.into_iter().collect(), self.limits, self.period);
+        let (parts, limits, period) = (parts.into_iter().collect(), self.limits, self.terms.period);
         self.worker.router.coordinator.do_send(BeginInteractive { parts, limits, events, period });
         self.events.recv().await
     }
@@ -285,7 +291,7 @@ impl BatchDriver<'_> {
     fn run_here(&mut self) -> JobStep {
         let begun = Instant::now();
         let mut evaluator = self.worker.scripts.evaluator.borrow_mut();
-        let needs = self.job.run(&mut evaluator, &mut TimeSlice::new(self.worker, begun), None);
+        let needs = self.job.run(&mut evaluator, &mut TimeSlice::new(self.worker, begun));
         self.spend(begun, needs)
     }
 
@@ -306,95 +312,87 @@ impl BatchDriver<'_> {
             return needs;
         }
         self.spent.1 = Duration::ZERO;
-        let ms = max.as_millis();
-        self.job.stop(format!(
-            "ERR the script has run for {ms} ms (limits.script_time): it had no effect"
-        ));
+        self.job.stop(timed_out(max));
         if matches!(needs, JobStep::MoreTime) { JobStep::Yield } else { needs }
     }
 
-    /// Locks and reads the keys that a Runner is waiting for.
+    /// Runs the next call in slices.
     ///
     /// # Errors
-    /// The transaction's next event, if it is not the keys or arrives too late. The run is then
-    /// abandoned.
-    async fn fetch(
-        &mut self,
-        parts: BTreeMap<PartitionId, TxnPart>,
-        sender: SyncSender<Vec<LockedRead>>,
-    ) -> Result<(), Option<TxnEvent>> {
-        match timeout(FETCH_MAX, self.request_step(NextStep::Extend(parts))).await {
-            Ok(Some(TxnEvent::Locked(attempt, shown))) if Some(attempt) == self.attempt => {
-                // Update this copy of the job too. The Runner's copy is lost if the run is
-                // abandoned.
-                self.job.on_locked(attempt, shown.clone());
-                let _ = sender.send(shown);
-                Ok(())
+    /// A transaction event that arrived before the run finished. The run is then abandoned.
+    async fn run_long(&mut self) -> Result<JobStep, Option<TxnEvent>> {
+        let (worker, requested_at) = (self.worker, Instant::now());
+        let (script_time, long) = (worker.node.limits().script_time, &worker.setup.long_scripts);
+        let wait_max = if self.job.may_split() { SPLIT_AFTER } else { script_time + QUEUE_GRACE };
+        let permit = tokio::select! {
+            biased;
+            events = self.events.recv() => return Err(events),
+            permit = timeout(wait_max, long.permit(self.spent.1, self.terms.queue)) => permit,
+        };
+        let Ok(Some(permit)) = permit else { return Ok(JobStep::Abort(Refusal::Busy)) };
+        let run = LongCall::new(&self.job, &worker.scripts.evaluator.borrow());
+        let (Some(mut run), Some(call)) = (run, self.job.next_call()) else {
+            return Ok(JobStep::Abort(Refusal::Exhausted));
+        };
+        let (listed, since, mut is_busy) = (long.list(&call), Instant::now(), false);
+        let time_max = permit.time_max.min(script_time.saturating_sub(self.spent.1));
+        let ended = loop {
+            tokio::select! {
+                biased;
+                event = self.events.recv() => break Err(event),
+                () = await_long_slice(worker) => {}
             }
-            Ok(txn_event) => Err(txn_event),
-            Err(_) => {
-                drop(sender);
-                Err(self.events.recv().await)
+            let threshold = worker.scripts.busy_threshold();
+            if listed.is_killed() {
+                self.job.stop(KILLED.into());
+                return Ok(JobStep::Yield);
+            } else if since.elapsed() >= time_max {
+                break Ok(JobStep::MoreTime);
+            } else if self.job.may_split() && requested_at.elapsed() >= SPLIT_AFTER.min(threshold) {
+                return Ok(JobStep::Abort(Refusal::Busy));
+            } else if !is_busy && since.elapsed() >= threshold {
+                is_busy = true;
+                log_busy(threshold);
+                self.send_step(NextStep::Busy);
+            }
+            match run.resume(long_slice(worker)) {
+                CallProgress::Running => {}
+                CallProgress::NeedsKeys(parts) => match self.fetch(parts).await {
+                    Some(Ok(shown)) => run.on_locked(shown),
+                    Some(Err(event)) => break Err(event),
+                    None => {
+                        drop((run, permit, listed));
+                        break Err(self.events.recv().await);
+                    }
+                },
+                CallProgress::Ended(job, needs) => {
+                    self.job = *job;
+                    break Ok(needs);
+                }
+            }
+        };
+        match ended {
+            Ok(needs) => Ok(self.spend(since, needs)),
+            Err(event) => {
+                self.spend(since, JobStep::Yield);
+                Err(event)
             }
         }
     }
 
-    /// Runs the next call on a Runner.
-    ///
-    /// # Errors
-    /// A transaction event that arrived before the run finished. The run is then abandoned.
-    async fn run_on_runner(&mut self) -> Result<JobStep, Option<TxnEvent>> {
-        let (worker, requested_at) = (self.worker, Instant::now());
-        let script_time = worker.node.limits().script_time;
-        // Every script that runs now ends within `script_time`.
-        let wait_max = if self.job.may_split() { SPLIT_AFTER } else { script_time + QUEUE_GRACE };
-        let runner = tokio::select! {
-            biased;
-            events = self.events.recv() => return Err(events),
-            runner = timeout(wait_max, worker.setup.runners.reserve(self.spent.1, self.turns)) => runner,
-        };
-        let Ok(Some(runner)) = runner else { return Ok(JobStep::Abort(Refusal::Busy)) };
-        let (events, mut receiver) = mpsc::unbounded_channel();
-        let left = script_time.saturating_sub(self.spent.1);
-        let thresholds = worker.node.stats().settings.collections();
-        let (job, slot_map) = (Box::new(self.job.clone()), worker.setup.slot_map.detach());
-        runner.run(RunLong { job, left, thresholds, slot_map, events });
-        let (since, mut is_busy) = (Instant::now(), false);
-        let mut checks = interval(CHECK_INTERVAL);
-        loop {
-            tokio::select! {
-                biased;
-                events = self.events.recv() => {
-                    self.spend(since, JobStep::Yield);
-                    return Err(events);
-                }
-                _ = checks.tick(), if !is_busy => {
-                    let threshold = worker.scripts.busy_threshold();
-                    is_busy = since.elapsed() >= threshold && receiver.is_empty();
-                    if self.job.may_split() && (is_busy || requested_at.elapsed() >= SPLIT_AFTER) {
-                        return Ok(JobStep::Abort(Refusal::Busy));
-                    } else if is_busy {
-                        let ms = threshold.as_millis();
-                        log::warn!(target: "script", "a script has run for {ms} ms: commands on its keys now return BUSY");
-                        self.send_step(NextStep::Busy);
-                    }
-                }
-                received = receiver.recv() => match received {
-                    Some(RunnerEvent::NodeCommand(spec, args, resp3, sender)) => {
-                        let mut reply = Vec::new();
-                        answer_script(worker, spec, args.argv(), &mut Reply::new(&mut reply, resp3));
-                        let _ = sender.send(reply);
-                    }
-                    Some(RunnerEvent::NeedsKeys(parts, sender)) => {
-                        self.fetch(parts, sender).await.inspect_err(|_| drop(self.spend(since, JobStep::Yield)))?;
-                    }
-                    Some(RunnerEvent::Ended(job, needs)) => {
-                        self.job = *job;
-                        return Ok(self.spend(since, needs));
-                    }
-                    None => return Ok(JobStep::Abort(Refusal::Stopping)),
-                },
+    /// Locks and reads the keys that a long call waits for. Returns `None` if they take too long,
+    /// and an error with the transaction's next event if that is not the keys.
+    async fn fetch(
+        &mut self,
+        parts: BTreeMap<PartitionId, TxnPart>,
+    ) -> Option<Result<Vec<LockedRead>, Option<TxnEvent>>> {
+        Some(match timeout(FETCH_MAX, self.request_step(NextStep::Extend(parts))).await.ok()? {
+            Some(TxnEvent::Locked(attempt, shown)) if Some(attempt) == self.attempt => {
+                // The run's own copy of the job is lost if the run is abandoned.
+                self.job.on_locked(attempt, shown.clone());
+                Ok(shown)
             }
-        }
+            event => Err(event),
+        })
     }
 }

@@ -1,31 +1,40 @@
-//! Runs the requests that no single leader can run: as one request of the commit protocol if their
-//! keys are known, and otherwise under locks that grow.
+//! Runs the requests that no leader can run within a batch: as one request of the commit protocol if
+//! their keys are known, as a long program at their leader, or under locks that grow.
 
-use super::outcome::{stopping, write_failed_exec, write_result};
-use super::script_batch;
+use super::outcome::{into_replies, stopping, write_failed_exec, write_result};
+use super::script_batch::{self, Terms};
+use crate::actors::long_scripts::QUEUE_GRACE;
 use crate::actors::messages::coordinator::{Begin, Start};
-use crate::actors::worker::{ClientEntry, WorkerState};
+use crate::actors::worker::{ClientEntry, ScriptTxnResult, Unanswered, WorkerState};
 use quorate_base::ids::{PartitionId, TableIndex, TableSet};
+use quorate_batch::machine::StateMachine;
 use quorate_batch::refusal::Refusal;
 use quorate_batch::retry::RetryBudget;
-use quorate_batch::{Batch, Replies};
+use quorate_batch::{Batch, Op, Replies};
 use quorate_cluster::presence::Period;
 use quorate_commands::argv::ArgvBuf;
 use quorate_commands::commit_plan::ReplyLayouts;
 use quorate_commands::plan::{self, Plan, ReplyLayout};
-use quorate_commands::refusal_text;
 use quorate_commands::reply::Reply;
+use quorate_commands::scripts::CALL;
 use quorate_commands::spec::Spec;
+use quorate_commands::{Redis, refusal_text};
 use quorate_scripting::batching::{TXN_BATCH_CALLS_MAX, declares_key_in};
 use quorate_scripting::call::{CallList, Sources};
 use quorate_scripting::job::CallResults;
+use quorate_scripting::long::{self, LongOutcome};
 use quorate_scripting::transaction::{self, Commit, Transaction};
 use quorate_txn::protocol::{TxnRequest, TxnResult};
 use std::cell::Cell;
 use std::io;
 use std::rc::Rc;
+use std::time::Duration;
 use tokio::sync::oneshot;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
+
+/// The number of times that a long program may lose its locks or its leader, before it stays under
+/// locks.
+const LONG_ATTEMPTS_MAX: usize = 8;
 
 /// A request whose keys are known, in a form that can be planned again after a split or merge.
 pub(super) enum Keyed {
@@ -151,72 +160,151 @@ impl Caller {
     }
 
     /// Runs the first of these programs, and returns its answer. If it is a script call, the calls
-    /// that follow it may commit with it, and are then answered too.
+    /// that follow it may commit with it, and are then answered too. `home` is the partition whose
+    /// leader has found that the first program runs long, if one has.
     ///
     /// # Errors
     /// When the node is stopping.
     pub(super) async fn run(
         &self,
         programs: Batch,
-        allowance: u32,
-        period: Period,
+        mut home: Option<PartitionId>,
+        (allowance, period): (u32, Period),
         worker: &Rc<WorkerState>,
     ) -> io::Result<Replies> {
-        if !transaction::is_transaction(&programs.op(0)) {
-            return Ok(self
-                .run_scripts(CallList::of(programs, &self.sources), period, worker)
-                .await);
-        }
-        let Some(transaction) = Transaction::decode(&programs.op(0), &self.sources) else {
-            unreachable!("this Session has encoded the transaction")
-        };
-        drop(programs);
-        if transaction.names_keys() {
+        let (first, mut replies) = (programs.op(0), Replies::default());
+        if transaction::names_keys(&first) {
+            let transaction = self.decode(&first);
+            drop(programs);
             return Keyed::Transaction(transaction).run(allowance, period, worker).await;
         }
-        let (Transaction { calls, watched }, mut budget) = (transaction, self.budget);
-        let (turns, mut replies) = (self.client.login.runner_turns(), Replies::default());
-        let watched = Some(watched);
-        match script_batch::run(worker, calls, watched, true, &mut budget, &turns, period).await {
-            Ok(results) => transaction::write_executed(&self.note(results), &mut replies.bytes),
-            Err(ended) => write_failed_exec(ended, &mut replies.bytes),
-        }
-        replies.end();
-        Ok(replies)
-    }
-
-    /// Runs script calls in one transaction, or only the first if that is refused.
-    async fn run_scripts(
-        &self,
-        calls: CallList,
-        period: Period,
-        worker: &Rc<WorkerState>,
-    ) -> Replies {
+        let mut attempts = 0;
         loop {
-            let alone = self.alone.replace(self.alone.get().saturating_sub(1));
-            let count = if alone > 0 { 1 } else { calls.ops().len().min(TXN_BATCH_CALLS_MAX) };
-            let mut group = CallList::default();
-            group.extend(&calls, 0..count);
-            let is_needed =
-                |id: &_| declares_key_in(&calls.ops().op(0), *id, &worker.setup.slot_map);
-            let turns = self.client.login.runner_turns();
-            let result = match self.leaderless.get().filter(is_needed) {
-                Some(partition) => Err(TxnResult::Refused(Refusal::NoLeader(partition))),
-                None => script_batch::join(worker, group, self.budget, turns, period).await,
+            if let Some(home) = home {
+                replies = self.run_long(&first, home, period, worker).await?;
+                attempts = match LongOutcome::of(&replies) {
+                    LongOutcome::Answered(_) => return Ok(replies),
+                    LongOutcome::Aborted => attempts + 1,
+                    LongOutcome::NeedsLocks | LongOutcome::NeedsTime => LONG_ATTEMPTS_MAX,
+                };
+                replies = Replies::default();
+            }
+            let (may_return, queue) =
+                (attempts < LONG_ATTEMPTS_MAX, self.client.login.permit_queue());
+            let terms = Terms { waits_together: true, may_return, queue: &queue, period };
+            let (result, count) = match transaction::is_transaction(&first) {
+                true => {
+                    let Transaction { calls, watched } = self.decode(&first);
+                    (
+                        script_batch::run(worker, calls, Some(watched), terms, &mut {
+                            self.budget
+                        })
+                        .await,
+                        1,
+                    )
+                }
+                false => self.run_scripts(&programs, terms, worker).await,
             };
-            match result {
-                Ok(results) => return self.note(results),
-                Err(TxnResult::Refused(_)) if count > 1 => self.alone.set(count),
-                Err(ended) => {
-                    if let TxnResult::Refused(Refusal::NoLeader(partition)) = ended {
-                        self.leaderless.set(Some(partition));
-                    }
-                    let (mut failure, mut replies) = (Vec::new(), Replies::default());
-                    write_result(ended, &mut Reply::new(&mut failure, false), |_, _| {});
-                    (0..count).for_each(|_| replies.push(&failure));
-                    return replies;
+            match (result, transaction::is_transaction(&first)) {
+                (Err(Unanswered::Long(partition)), _) => {
+                    home = Some(partition);
+                    continue;
+                }
+                (Ok(results), false) => return Ok(self.note(results)),
+                (Ok(results), true) => {
+                    transaction::write_executed(&self.note(results), &mut replies.bytes)
+                }
+                (Err(Unanswered::Ended(ended)), true) => {
+                    write_failed_exec(ended, &mut replies.bytes)
+                }
+                (Err(Unanswered::Ended(ended)), false) => {
+                    write_result(ended, &mut Reply::new(&mut replies.bytes, false), |_, _| {})
                 }
             }
+            replies.end();
+            let failure = replies.get(0).to_vec();
+            (1..count).for_each(|_| replies.push(&failure));
+            return Ok(replies);
+        }
+    }
+
+    fn decode(&self, program: &Op<'_>) -> Transaction {
+        let Some(transaction) = Transaction::decode(program, &self.sources) else {
+            unreachable!("this Session has encoded the transaction")
+        };
+        transaction
+    }
+
+    /// Runs a long program at the leader of `home`, and returns the leader's replies.
+    async fn run_long(
+        &self,
+        program: &Op<'_>,
+        home: PartitionId,
+        period: Period,
+        worker: &WorkerState,
+    ) -> io::Result<Replies> {
+        let (queue, mut spent) = (self.client.login.permit_queue(), Duration::ZERO);
+        // The leader does not report the tables that a script has selected.
+        let is_stored = |table: &TableIndex| {
+            worker.setup.slot_map.partitions_of(*table).iter().any(|id| id == home)
+        };
+        let tables = TableIndex::all().filter(is_stored).filter(|_| program.head.code == CALL);
+        self.other_tables.set(self.other_tables.get().iter().chain(tables).collect());
+        loop {
+            let wait_max = worker.node.limits().script_time + QUEUE_GRACE;
+            let permit = timeout(wait_max, worker.setup.long_scripts.permit(spent, &queue)).await;
+            let Ok(Some(permit)) = permit else {
+                let mut replies = Replies::default();
+                Redis::refuse(&Refusal::Busy, &mut replies.bytes);
+                replies.end();
+                return Ok(replies);
+            };
+            let batch = long::request(program, &self.sources, home, permit.time_max);
+            let lane = worker.router.route(home);
+            let outcome = worker.router.execute_for(period, lane, batch, Replies::default());
+            let (_, replies) = into_replies(outcome.await)?;
+            if LongOutcome::of(&replies) != LongOutcome::NeedsTime {
+                return Ok(replies);
+            }
+            spent = spent.saturating_add(permit.time_max).min(wait_max);
+        }
+    }
+
+    /// Runs script calls in one transaction, or only the first if that is refused. Returns the
+    /// result, and the number of calls that it concerns.
+    async fn run_scripts(
+        &self,
+        programs: &Batch,
+        terms: Terms<'_>,
+        worker: &Rc<WorkerState>,
+    ) -> (ScriptTxnResult, usize) {
+        loop {
+            let alone = self.alone.replace(self.alone.get().saturating_sub(1));
+            let is_alone = alone > 0 || !terms.may_return;
+            let count = if is_alone { 1 } else { programs.len().min(TXN_BATCH_CALLS_MAX) };
+            let mut calls = Batch::new();
+            programs.iter().take(count).for_each(|call| calls.push_op(&call));
+            let calls = CallList::of(calls, &self.sources);
+            let is_needed = |id: &_| declares_key_in(&programs.op(0), *id, &worker.setup.slot_map);
+            let queue = self.client.login.permit_queue();
+            let result = match self.leaderless.get().filter(is_needed) {
+                Some(id) => Err(Unanswered::Ended(TxnResult::Refused(Refusal::NoLeader(id)))),
+                None if terms.may_return => {
+                    script_batch::join(worker, calls, self.budget, queue, terms.period).await
+                }
+                None => script_batch::run(worker, calls, None, terms, &mut { self.budget }).await,
+            };
+            match &result {
+                Err(Unanswered::Ended(TxnResult::Refused(_))) if count > 1 => {
+                    self.alone.set(count);
+                    continue;
+                }
+                Err(Unanswered::Ended(TxnResult::Refused(Refusal::NoLeader(partition)))) => {
+                    self.leaderless.set(Some(*partition));
+                }
+                _ => {}
+            }
+            return (result, count);
         }
     }
 

@@ -1,6 +1,6 @@
 //! One client's authentication state.
 
-use crate::actors::runner::RunnerTurns;
+use crate::actors::long_scripts::PermitQueue;
 use quorate_acl::password::PasswordHash;
 use quorate_acl::user::User;
 use quorate_commands::argv::ArgvBuf;
@@ -31,8 +31,8 @@ impl Login {
     }
 
     /// Returns the user's places in the queues for long scripts.
-    pub fn runner_turns(&self) -> Rc<RunnerTurns> {
-        self.account.borrow().runner_turns.clone()
+    pub fn permit_queue(&self) -> Rc<PermitQueue> {
+        self.account.borrow().permit_queue.clone()
     }
 }
 
@@ -41,5 +41,5 @@ impl Login {
 pub(super) struct UserAccount {
     /// The bytes of the user's disconnected clients whose requests are still in flight.
     pub(super) leaving: Cell<usize>,
-    runner_turns: Rc<RunnerTurns>,
+    permit_queue: Rc<PermitQueue>,
 }

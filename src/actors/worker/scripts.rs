@@ -1,8 +1,8 @@
 //! A worker thread's scripting state.
 
 use super::setup::WorkerSetup;
-use crate::actors::runner::RunnerPool;
-use crate::actors::runner::RunnerTurns;
+use crate::actors::long_scripts::{LongScripts, PermitQueue};
+use quorate_base::ids::PartitionId;
 use quorate_batch::retry::RetryBudget;
 use quorate_cluster::presence::Period;
 use quorate_commands::settings::Settings;
@@ -20,8 +20,18 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::sync::{Semaphore, oneshot};
 
-/// The replies of script calls that ran under locks, or the failure of their transaction.
-pub type ScriptTxnResult = Result<CallResults, TxnResult>;
+/// The replies of script calls that ran under locks, or the reason why they have none.
+pub type ScriptTxnResult = Result<CallResults, Unanswered>;
+
+/// The reason why script calls under locks have no replies.
+#[derive(Clone, Debug)]
+pub enum Unanswered {
+    /// Their transaction has failed.
+    Ended(TxnResult),
+    /// They run long, and have used only this partition. They have had no effect, and should run
+    /// in place.
+    Long(PartitionId),
+}
 
 /// A client whose calls wait for a transaction.
 #[derive(Debug)]
@@ -30,8 +40,8 @@ pub struct ScriptClient {
     pub result: oneshot::Sender<ScriptTxnResult>,
     /// The time that the calls have already waited.
     pub budget: RetryBudget,
-    /// The places of the client's user in the queues for a Runner.
-    pub turns: Rc<RunnerTurns>,
+    /// The places of the client's user in the queues for a permit.
+    pub queue: Rc<PermitQueue>,
     /// The period in which the client sent the calls.
     pub period: Period,
 }
@@ -56,7 +66,9 @@ pub struct Scripts {
     pub fetch_turn: Semaphore,
     /// See [`Scripts::fetch_turn`].
     pub change_turn: Semaphore,
-    runners: RunnerPool,
+    /// The turn to run a slice of a long script.
+    pub slice_turn: Semaphore,
+    long: LongScripts,
     revocations: Arc<AtomicU64>,
     busy_threshold: Cell<Duration>,
     /// The inputs of [`Scripts::seed`]: the key, this thread, and the number of calls so far.
@@ -80,7 +92,8 @@ impl Scripts {
             renewal: Cell::default(),
             predicted_keys: RefCell::default(),
             txn_batches: RefCell::default(),
-            runners: setup.runners.clone(),
+            slice_turn: Semaphore::new(1),
+            long: setup.long_scripts.clone(),
             revocations: setup.revocations.clone(),
             busy_threshold: Cell::new(Duration::MAX),
             hasher: setup.hasher,
@@ -106,7 +119,7 @@ impl Scripts {
     /// that have reached [`Scripts::busy_threshold`]. Returns whether any was stopped.
     pub fn kill(&self, function: bool, only_busy: bool) -> bool {
         let age = if only_busy { self.busy_threshold() } else { Duration::ZERO };
-        self.runners.kill(function, age)
+        self.long.kill(function, age)
     }
 
     /// Revokes the leases of the script caches of all threads of this node. No message is needed,

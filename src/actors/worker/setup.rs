@@ -2,7 +2,7 @@
 
 use crate::actors::budgets::ClientBudgets;
 use crate::actors::governor::NodeMemory;
-use crate::actors::runner::RunnerPool;
+use crate::actors::long_scripts::LongScripts;
 use crate::net::credentials::LatestCredentials;
 use log::LevelFilter;
 use quorate_acl::users::Users;
@@ -54,8 +54,8 @@ pub struct WorkerSetup {
     pub scripts: ScriptLimits,
     /// The random key of Lua's hash.
     pub lua_seed: u64,
-    /// The threads for long-running scripts.
-    pub runners: RunnerPool,
+    /// The node's permits for long scripts, and the list of those that are running.
+    pub long_scripts: LongScripts,
     /// The users at startup.
     pub users: Arc<Users>,
     /// The channel that stops the process. It is closed once the process is stopping.

@@ -248,6 +248,51 @@ fn pipeline_of_transactions_on_one_key_needs_one_round() {
 }
 
 #[test]
+fn pipeline_of_blocking_pops_on_full_lists_needs_one_round() {
+    for node in [1, 2] {
+        setup().timing(|timing| timing.disk_ms = 0).run(|cluster| {
+            let (mut client, mut other) = (cluster.connect(node), cluster.connect(1));
+            let jobs: Vec<String> = (1..=101).map(|number| number.to_string()).collect();
+            assert_eq!(client.call(&format!("RPUSH jobs {}", jobs.join(" "))), "101");
+            let _writer = write_without_commit(cluster, &["SET b 1"]);
+            client.send_all(&["BLPOP urgent jobs 0"; 100]);
+            cluster.advance(ms(20));
+            // All of the pipeline has run before this, although nothing has committed.
+            other.send("LPOP jobs");
+            cluster.advance(ms(20));
+            allow_commit(cluster);
+            for job in 1..=100 {
+                assert_eq!(client.reply(), format!(r#"["jobs" "{job}"]"#));
+            }
+            assert_eq!(other.reply(), "\"101\"");
+        });
+    }
+}
+
+#[test]
+fn pipelined_pops_wait_behind_an_empty_list_and_behind_blocked_clients() {
+    setup().detects(Rule::PopRunsRespectQueues).run(|cluster| {
+        let (mut client, mut blocked) = (cluster.connect(1), cluster.connect(2));
+        assert_eq!(client.pipeline(&["RPUSH a 1", "RPUSH b 1"]), ["1", "1"]);
+        client.send_all(&["BLPOP a 0", "BLPOP a 0", "BLPOP b 0"]);
+        assert_eq!(client.reply(), r#"["a" "1"]"#);
+        cluster.advance(ms(50));
+        assert_eq!(cluster.connect(3).pipeline(&["LLEN b", "RPUSH a 2"]), ["1", "1"]);
+        assert_eq!([client.reply(), client.reply()], [r#"["a" "2"]"#, r#"["b" "1"]"#]);
+
+        blocked.send("BLPOP a 0");
+        cluster.advance(ms(50));
+        // The blocked client cannot use its turn yet.
+        cluster.pause(2);
+        client.send_all(&["RPUSH a first second", "BLPOP a 0", "BLPOP a 0.1"]);
+        cluster.advance(ms(50));
+        cluster.resume(2);
+        assert_eq!(blocked.reply(), r#"["a" "first"]"#);
+        assert_eq!([(); 3].map(|()| client.reply()), ["2", r#"["a" "second"]"#, "nil"]);
+    });
+}
+
+#[test]
 fn table_reads_in_a_transaction_see_its_earlier_writes() {
     for partitions in [1, 3] {
         Setup::new().with(&format!("partitions: {partitions}")).run(|cluster| {

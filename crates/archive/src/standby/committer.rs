@@ -23,7 +23,7 @@ use quorate_base::rules::{Rule, enabled};
 use quorate_base::schema::Schema;
 use quorate_base::slots::{SLOTS, SlotRange};
 use quorate_batch::Batch;
-use quorate_batch::machine::StateMachine;
+use quorate_batch::machine::Transactional;
 use quorate_batch::refusal::Refusal;
 use quorate_commands::standby::{self, CHECKPOINT_KEY, RangeAction, RangeChange, SHADOWS_KEY};
 use quorate_commands::{Redis, refusal_text};

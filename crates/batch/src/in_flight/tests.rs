@@ -1,6 +1,6 @@
 use super::*;
 use crate::OpCode;
-use crate::machine::Scope;
+use crate::machine::{Administration, Blocking, Costs, Eventual, Scope, Transactional};
 use crate::refusal::Refusal;
 use proptest::prelude::*;
 use quorate_base::ids::{Millis, PartitionId};
@@ -31,6 +31,16 @@ impl StateMachine for Toy {
 
     fn refuse(_: &Refusal, _: &mut Vec<u8>) {}
 }
+
+impl Costs for Toy {}
+
+impl Administration for Toy {}
+
+impl Eventual for Toy {}
+
+impl Blocking for Toy {}
+
+impl Transactional for Toy {}
 
 const ALONE: OpCode = OpCode(1);
 const LANES: usize = 3;

@@ -13,7 +13,7 @@ use crate::call::VALUE_BYTES_MAX;
 use crate::spec::{self, BLOCKING, CommandGroup};
 use proptest::prelude::*;
 use quorate_base::ids::{Millis, NodeId, PartitionId, ReplicaId, TABLES, TableIndex};
-use quorate_batch::machine::StateMachine;
+use quorate_batch::machine::{StateMachine, Transactional};
 use quorate_batch::{Batch, OpHead};
 use quorate_store::eventual::context::{Context, Dot};
 use quorate_store::eventual::progress::ReplicationProgress;

@@ -22,6 +22,7 @@ use crate::error::CommandResult;
 use crate::key_spec::NO_KEYS;
 use crate::{codes, scripts};
 use quorate_base::ids::{Millis, PartitionId, TableIndex};
+use quorate_base::rules::{Rule, enabled};
 use quorate_batch::machine::StateMachine;
 use quorate_batch::{Args, Batch, BatchRef, Op, OpCode, OpHead};
 use quorate_store::key_state::{HeldValue, KeyState};
@@ -176,6 +177,8 @@ fn visit_effect_keys(table: TableIndex, args: Args<'_>, visit: &mut dyn FnMut(Ta
 /// reply.
 fn apply(call: &mut Call<'_>) -> CommandResult {
     let Some((timestamp, code, args)) = read(call.args) else { return Ok(()) };
+    let timestamp =
+        if enabled(Rule::EffectsKeepTheirTimestamp) { timestamp } else { call.tables.now() };
     call.tables.begin(timestamp, Access::Write);
     if code == STATE {
         read_state(call.table, args).into_iter().for_each(|one| call.tables.install(one));

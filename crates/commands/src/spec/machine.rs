@@ -10,7 +10,10 @@ use crate::events::{self, default_event};
 use crate::reply::Reply;
 use crate::{codes, eventual, sort, waits};
 use quorate_base::ids::{Millis, TableIndex};
-use quorate_batch::machine::{Answered, CommittedWrite, Quorum, Scope, StateMachine, too_long};
+use quorate_batch::machine::{
+    Administration, Answered, Blocking, CommittedWrite, Costs, Eventual, Quorum, Scope,
+    StateMachine, Transactional, too_long,
+};
 use quorate_batch::refusal::Refusal;
 use quorate_batch::{Batch, Op, OpCode, OpHead};
 use quorate_store::events::{CHANGED, EventCode};
@@ -26,59 +29,6 @@ impl StateMachine for Redis {
     #[inline]
     fn access(code: OpCode) -> Access {
         if traits_of(code).flags & WRITE != 0 { Access::Write } else { Access::Read }
-    }
-
-    #[inline]
-    fn grows(code: OpCode) -> bool {
-        traits_of(code).grows
-    }
-
-    fn destination(op: &Op<'_>) -> TableIndex {
-        let Op { head, args } = effects::growing_command(op).unwrap_or(*op);
-        by_code(head.code)
-            .and_then(|(spec, _)| spec.other_table?(head.table, args))
-            .unwrap_or(head.table)
-    }
-
-    #[inline]
-    fn is_metered(code: OpCode) -> bool {
-        traits_of(code).is_metered
-    }
-
-    fn is_blind(op: &Op<'_>) -> bool {
-        op.head.code == codes::MSET || op.head.code == codes::SET && op.args.len() == 2
-    }
-
-    #[inline]
-    fn is_heavy(op: &Op<'_>) -> bool {
-        op.args.len() > LIGHT_ARGUMENTS_MAX
-            || op.args.bytes().len() > LIGHT_BYTES_MAX
-            || traits_of(op.head.code).may_be_heavy && outgrows_arguments(op)
-    }
-
-    #[inline]
-    fn scans_values(code: OpCode) -> bool {
-        traits_of(code).is_on_collection
-    }
-
-    fn quorum(op: &Op<'_>, usual: Quorum) -> Quorum {
-        by_code(op.head.code).map_or(usual, |(spec, _)| eventual::quorum(spec, op, usual))
-    }
-
-    fn eventual_value_bytes(op: &Op<'_>, held: usize, tables: &Tables) -> usize {
-        let sent = op.args.bytes().len();
-        let Some((spec, _)) = by_code(op.head.code) else { return held + sent };
-        match op.head.code {
-            _ if spec.keys.step > 1 => op.args.iter().map(<[u8]>::len).max().unwrap_or(0),
-            _ if spec.eventual.is_blind() || spec.eventual.overwrites() => sent,
-            codes::V_SET => sent + eventual::concurrent_bytes(op, held, tables),
-            _ if Redis::max_growth(op) == 0 => held + sent,
-            _ => Redis::growth(op, &mut || held).saturating_add(held + sent),
-        }
-    }
-
-    fn merges_record(code: OpCode) -> bool {
-        code == codes::V_MERGE
     }
 
     #[inline]
@@ -98,106 +48,11 @@ impl StateMachine for Redis {
         }
     }
 
-    fn must_run_once(code: OpCode) -> bool {
-        use crate::codes::{HRANDFIELD, SRANDMEMBER, WATCH, ZRANDMEMBER};
-        [HRANDFIELD, SRANDMEMBER, WATCH, ZRANDMEMBER].contains(&code)
-    }
-
-    fn uses_clock(op: &Op<'_>) -> bool {
-        by_code(op.head.code)
-            .is_some_and(|(spec, _)| spec.has(READS_CLOCK) || (spec.expiry)(op.args).is_some())
-    }
-
-    fn swapped_tables(op: &Op<'_>) -> Option<[TableIndex; 2]> {
-        let table = |at| crate::argv::table_index(op.args.get(at)).ok();
-        (op.head.code == codes::SWAPDB).then(|| Some([table(0)?, table(1)?]))?
-    }
-
-    fn is_hint(op: &Op<'_>, reply: &[u8]) -> bool {
-        op.head.code == codes::WAIT_IN_QUEUE && waits::is_hint(op.args.get(1), reply)
-    }
-
-    #[inline]
-    fn waits_for_transfer(op: &Op<'_>) -> bool {
-        op.head.code == codes::WAIT_IN_QUEUE && crate::waits::waits_for_transfer(op)
-    }
-
-    fn seals(code: OpCode) -> bool {
-        code == codes::SEAL
-    }
-
-    #[inline]
-    fn reads_log_end(code: OpCode) -> bool {
-        code == codes::CUT
-    }
-
-    fn ignores_seal(code: OpCode) -> bool {
-        matches!(code, codes::READ_CATALOG | codes::CHANGE_CATALOG | codes::CANCEL_SEAL)
-    }
-
-    fn is_maintenance(code: OpCode) -> bool {
-        Redis::ignores_seal(code)
-            || matches!(
-                code,
-                codes::REPLAY
-                    | codes::COUNT_KEYS
-                    | codes::CLUSTER_CHECKPOINT
-                    | codes::SEAL
-                    | codes::CUT
-            )
-    }
-
-    fn replayed_changes(op: &Op<'_>) -> Option<usize> {
-        (op.head.code == codes::REPLAY).then(|| super::standby::replayed_changes(op))
-    }
-
-    fn record(change: CommittedWrite<'_>, tables: &mut Tables, now: Millis, journal: &mut Batch) {
-        super::standby::record(change, tables, now, journal)
-    }
-
     #[inline]
     fn has_dynamic_keys(op: &Op<'_>) -> bool {
         traits_of(op.head.code).flags & SORTS != 0
             && by_code(op.head.code)
                 .is_some_and(|(spec, _)| sort::has_dynamic_keys(spec, op.args.iter()))
-    }
-
-    #[inline]
-    fn returns_values(op: &Op<'_>) -> bool {
-        traits_of(op.head.code).flags & RETURNS_VALUES != 0 && !Redis::is_blind(op)
-    }
-
-    #[inline]
-    fn cost(op: &Op<'_>, values: &mut dyn FnMut() -> usize) -> usize {
-        if traits_of(op.head.code).flags & SCANS_VALUES == 0 {
-            return 0;
-        }
-        by_code(op.head.code).map_or(0, |(spec, _)| (spec.scan_cost)(op.args, values))
-    }
-
-    fn growth(op: &Op<'_>, values: &mut dyn FnMut() -> usize) -> usize {
-        let op = &effects::growing_command(op).unwrap_or(*op);
-        let reach = by_code(op.head.code)
-            .and_then(|(spec, _)| spec.padded_len)
-            .map_or(0, |len| len(op.args));
-        reach.saturating_sub(values())
-    }
-
-    #[inline]
-    fn max_growth(op: &Op<'_>) -> usize {
-        match by_code(op.head.code) {
-            Some((spec, _)) if spec.flags & GROWS_VALUES != 0 => {
-                spec.padded_len.map_or(usize::MAX, |len| len(op.args))
-            }
-            _ if op.head.code == codes::GROWING_EFFECT => {
-                effects::growing_command(op).map_or(0, |command| Redis::max_growth(&command))
-            }
-            _ => 0,
-        }
-    }
-
-    fn has_failed(reply: &[u8]) -> bool {
-        reply.first() == Some(&b'-')
     }
 
     #[inline(always)]
@@ -231,8 +86,170 @@ impl StateMachine for Redis {
         }
     }
 
+    fn refuse(refusal: &Refusal, reply: &mut Vec<u8>) {
+        Reply::new(reply, false).error(&refusal_text(refusal));
+    }
+}
+
+impl Costs for Redis {
+    #[inline]
+    fn grows(code: OpCode) -> bool {
+        traits_of(code).grows
+    }
+
+    fn destination(op: &Op<'_>) -> TableIndex {
+        let Op { head, args } = effects::growing_command(op).unwrap_or(*op);
+        by_code(head.code)
+            .and_then(|(spec, _)| spec.other_table?(head.table, args))
+            .unwrap_or(head.table)
+    }
+
+    #[inline]
+    fn is_metered(code: OpCode) -> bool {
+        traits_of(code).is_metered
+    }
+
+    fn is_blind(op: &Op<'_>) -> bool {
+        op.head.code == codes::MSET || op.head.code == codes::SET && op.args.len() == 2
+    }
+
+    #[inline]
+    fn is_heavy(op: &Op<'_>) -> bool {
+        op.args.len() > LIGHT_ARGUMENTS_MAX
+            || op.args.bytes().len() > LIGHT_BYTES_MAX
+            || traits_of(op.head.code).may_be_heavy && outgrows_arguments(op)
+    }
+
+    #[inline]
+    fn scans_values(code: OpCode) -> bool {
+        traits_of(code).is_on_collection
+    }
+
+    fn must_run_once(code: OpCode) -> bool {
+        use crate::codes::{HRANDFIELD, SRANDMEMBER, WATCH, ZRANDMEMBER};
+        [HRANDFIELD, SRANDMEMBER, WATCH, ZRANDMEMBER].contains(&code)
+    }
+
+    #[inline]
+    fn returns_values(op: &Op<'_>) -> bool {
+        traits_of(op.head.code).flags & RETURNS_VALUES != 0 && !Redis::is_blind(op)
+    }
+
+    #[inline]
+    fn cost(op: &Op<'_>, values: &mut dyn FnMut() -> usize) -> usize {
+        if traits_of(op.head.code).flags & SCANS_VALUES == 0 {
+            return 0;
+        }
+        by_code(op.head.code).map_or(0, |(spec, _)| (spec.scan_cost)(op.args, values))
+    }
+
+    #[inline]
+    fn max_growth(op: &Op<'_>) -> usize {
+        match by_code(op.head.code) {
+            Some((spec, _)) if spec.flags & GROWS_VALUES != 0 => {
+                spec.padded_len.map_or(usize::MAX, |len| len(op.args))
+            }
+            _ if op.head.code == codes::GROWING_EFFECT => {
+                effects::growing_command(op).map_or(0, |command| Redis::max_growth(&command))
+            }
+            _ => 0,
+        }
+    }
+
+    fn growth(op: &Op<'_>, values: &mut dyn FnMut() -> usize) -> usize {
+        let op = &effects::growing_command(op).unwrap_or(*op);
+        let reach = by_code(op.head.code)
+            .and_then(|(spec, _)| spec.padded_len)
+            .map_or(0, |len| len(op.args));
+        reach.saturating_sub(values())
+    }
+}
+
+impl Administration for Redis {
+    fn seals(code: OpCode) -> bool {
+        code == codes::SEAL
+    }
+
+    #[inline]
+    fn reads_log_end(code: OpCode) -> bool {
+        code == codes::CUT
+    }
+
+    fn ignores_seal(code: OpCode) -> bool {
+        matches!(code, codes::READ_CATALOG | codes::CHANGE_CATALOG | codes::CANCEL_SEAL)
+    }
+
+    fn is_maintenance(code: OpCode) -> bool {
+        Redis::ignores_seal(code)
+            || matches!(
+                code,
+                codes::REPLAY
+                    | codes::COUNT_KEYS
+                    | codes::CLUSTER_CHECKPOINT
+                    | codes::SEAL
+                    | codes::CUT
+            )
+    }
+
+    fn replayed_changes(op: &Op<'_>) -> Option<usize> {
+        (op.head.code == codes::REPLAY).then(|| super::standby::replayed_changes(op))
+    }
+
+    fn record(change: CommittedWrite<'_>, tables: &mut Tables, now: Millis, journal: &mut Batch) {
+        super::standby::record(change, tables, now, journal)
+    }
+}
+
+impl Eventual for Redis {
+    fn quorum(op: &Op<'_>, usual: Quorum) -> Quorum {
+        by_code(op.head.code).map_or(usual, |(spec, _)| eventual::quorum(spec, op, usual))
+    }
+
+    fn merges_record(code: OpCode) -> bool {
+        code == codes::V_MERGE
+    }
+
+    fn eventual_value_bytes(op: &Op<'_>, held: usize, tables: &Tables) -> usize {
+        let sent = op.args.bytes().len();
+        let Some((spec, _)) = by_code(op.head.code) else { return held + sent };
+        match op.head.code {
+            _ if spec.keys.step > 1 => op.args.iter().map(<[u8]>::len).max().unwrap_or(0),
+            _ if spec.eventual.is_blind() || spec.eventual.overwrites() => sent,
+            codes::V_SET => sent + eventual::concurrent_bytes(op, held, tables),
+            _ if Redis::max_growth(op) == 0 => held + sent,
+            _ => Redis::growth(op, &mut || held).saturating_add(held + sent),
+        }
+    }
+}
+
+impl Blocking for Redis {
+    fn is_hint(op: &Op<'_>, reply: &[u8]) -> bool {
+        op.head.code == codes::WAIT_IN_QUEUE && waits::is_hint(op.args.get(1), reply)
+    }
+
+    #[inline]
+    fn waits_for_transfer(op: &Op<'_>) -> bool {
+        op.head.code == codes::WAIT_IN_QUEUE && crate::waits::waits_for_transfer(op)
+    }
+
     fn available(tables: &mut Tables, target: WaitTarget<'_>) -> usize {
         waits::available(tables, target)
+    }
+}
+
+impl Transactional for Redis {
+    fn uses_clock(op: &Op<'_>) -> bool {
+        by_code(op.head.code)
+            .is_some_and(|(spec, _)| spec.has(READS_CLOCK) || (spec.expiry)(op.args).is_some())
+    }
+
+    fn swapped_tables(op: &Op<'_>) -> Option<[TableIndex; 2]> {
+        let table = |at| crate::argv::table_index(op.args.get(at)).ok();
+        (op.head.code == codes::SWAPDB).then(|| Some([table(0)?, table(1)?]))?
+    }
+
+    fn has_failed(reply: &[u8]) -> bool {
+        reply.first() == Some(&b'-')
     }
 
     fn constant_reply(op: &Op<'_>, reply: &mut Vec<u8>) -> bool {
@@ -262,10 +279,6 @@ impl StateMachine for Redis {
                 follows(OpHead { code, ..op.head }, args);
             }
         });
-    }
-
-    fn refuse(refusal: &Refusal, reply: &mut Vec<u8>) {
-        Reply::new(reply, false).error(&refusal_text(refusal));
     }
 }
 

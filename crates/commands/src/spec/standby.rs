@@ -27,7 +27,7 @@ use crate::{codes, fence, scripts};
 use quorate_base::ids::{Millis, PartitionId, TableIndex};
 use quorate_base::slots::SlotRange;
 use quorate_batch::encoded_ops::EncodedOps;
-use quorate_batch::machine::{Answered, CommittedWrite, StateMachine};
+use quorate_batch::machine::{Answered, CommittedWrite, StateMachine, Transactional};
 use quorate_batch::{Batch, Layout, Op, OpCode, OpHead};
 use quorate_store::key_state::KeyState;
 use quorate_store::pages::PagedItem;

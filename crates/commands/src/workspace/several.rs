@@ -6,8 +6,8 @@
 //!
 //! | Case | Recorded effects |
 //! | --- | --- |
+//! | The keys are independent (`DEL`, `MSET`) | One command per key that exists, or did |
 //! | All keys share a partition and a timestamp | The command itself |
-//! | The keys are independent (`DEL`, `MSET`) | One command per key |
 //! | It splits into single-key reads, then writes (`LMOVE`) | The writes: a pop and a push |
 //! | Anything else (`RENAME`, `SUNIONSTORE`) | The new states of the changed keys |
 
@@ -18,15 +18,15 @@ use crate::routing::RoutingContext;
 use crate::spec::{self, Redis, effects};
 use crate::{blocking_plan, codes};
 use quorate_base::ids::TableIndex;
-use quorate_batch::machine::{Answered, StateMachine};
+use quorate_batch::machine::{Answered, StateMachine, Transactional};
 use quorate_batch::source::KeySource;
 use quorate_batch::{Batch, Op, OpHead, Replies};
 use quorate_store::key_state::KeyState;
 use quorate_store::tables::{Access, KeyRef};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 /// The keys of a command, as the numbers of their copies in the overlay.
-type Copies = BTreeSet<usize>;
+type Copies = Vec<usize>;
 
 impl Workspace {
     pub(super) fn execute_several(
@@ -38,36 +38,42 @@ impl Workspace {
         reply: &mut Vec<u8>,
     ) -> Result<(), AbortReason> {
         let Some(data) = spec.data() else { return Ok(()) };
-        let (mut named, mut keys) = (Vec::new(), Copies::new());
-        Redis::keys(op, &mut |table, key| named.push((table, key.to_vec())));
-        self.copy_all(named, spec.access(), place, source, &mut keys)?;
+        let (first_new, mut keys, mut copied) = (self.overlay.copies().end, Copies::new(), Ok(()));
+        Redis::keys(op, &mut |table, name| {
+            copied = copied
+                .and_then(|()| self.copy_named((table, name), spec.access(), place, source))
+                .map(|at| keys.push(at));
+        });
+        copied?;
         if Redis::has_dynamic_keys(op) {
             self.copy_dynamic_keys(spec, op, place, source, &mut keys)?;
         }
+        keys.sort_unstable();
+        keys.dedup();
         let latest = keys.iter().map(|at| self.overlay.timestamp(*at)).max().unwrap_or_default();
-        let are_together = keys.iter().all(|at| {
+        let is_together = |at: &usize| {
             let KeyRef { table, name, .. } = self.overlay.key(*at);
             self.overlay.timestamp(*at) == latest
                 && place.slot_map.partition_of_key(table, name) == op.head.partition
-        });
+        };
 
-        if spec.access() == Access::Read || are_together && !Redis::has_dynamic_keys(op) {
+        if spec.access() == Access::Read {
+            self.run_across(spec, op, &keys, reply);
+        } else if let Split::PerKey(_) = data.split {
+            let may_have_changed = self.run_across(spec, op, &keys, reply);
+            self.overlay.forget_absent(first_new);
+            let mut piece = Batch::new();
+            for at in spec.keys.positions(op.args.len() + 1).filter(|_| may_have_changed) {
+                let args = op.args.tail(at - 1);
+                let key = self.overlay.tables.key(place.table, args.get(0));
+                let Some(at) = self.overlay.find(key) else { continue };
+                piece.clear();
+                piece.push(place.head(&data, key.name), args.iter().take(spec.keys.step as usize));
+                self.record_effect(&piece.op(0), self.overlay.timestamp(at))?;
+            }
+        } else if keys.iter().all(is_together) && !Redis::has_dynamic_keys(op) {
             if self.run_across(spec, op, &keys, reply) && !keys.is_empty() {
                 self.record_effect(op, latest)?;
-            }
-        } else if let Split::PerKey(_) = data.split {
-            self.run_across(spec, op, &keys, reply);
-            let mut piece = Batch::new();
-            for at in spec.keys.positions(op.args.len() + 1) {
-                let args = op.args.tail(at - 1);
-                piece.clear();
-                piece.push(
-                    place.head(&data, args.get(0)),
-                    args.iter().take(spec.keys.step as usize),
-                );
-                let at = self.overlay.find(self.overlay.tables.key(place.table, args.get(0)));
-                let timestamp = at.map_or(latest, |at| self.overlay.timestamp(at));
-                self.record_effect(&piece.op(0), timestamp)?;
             }
         } else if has_invalid_timeout(spec, op)
             || !self.execute_in_steps(&data, op, place, source, reply)?
@@ -81,24 +87,15 @@ impl Workspace {
         Ok(())
     }
 
-    fn copy_all(
+    fn copy_named(
         &mut self,
-        names: impl IntoIterator<Item = (TableIndex, Vec<u8>)>,
+        (table, name): (TableIndex, &[u8]),
         access: Access,
         place: &RoutingContext<'_>,
         source: &mut dyn KeySource,
-        keys: &mut Copies,
-    ) -> Result<(), AbortReason> {
-        for (table, name) in names {
-            let partition = place.slot_map.partition_of_key(table, &name);
-            keys.insert(self.copy(
-                partition,
-                self.overlay.tables.key(table, &name),
-                access,
-                source,
-            )?);
-        }
-        Ok(())
+    ) -> Result<usize, AbortReason> {
+        let partition = place.slot_map.partition_of_key(table, name);
+        self.copy(partition, self.overlay.tables.key(table, name), access, source)
     }
 
     /// Copies the keys that the patterns of a `SORT` refer to. Repeats a dry run of the command
@@ -114,23 +111,33 @@ impl Workspace {
         loop {
             let mut trial = Workspace::new(place.hasher, self.bytes_max);
             trial.overlay.tables.expiry.set_held(self.overlay.tables.expiry.is_held());
+            keys.sort_unstable();
+            keys.dedup();
             for &at in &*keys {
                 let held = self.overlay.state(at, Access::Read).held;
                 trial.overlay.insert(self.overlay.key(at), self.overlay.timestamp(at), held);
             }
             trial.overlay.take_missed();
-            let all = trial.overlay.copies().collect();
+            let all: Copies = trial.overlay.copies().collect();
             trial.run_across(spec, op, &all, &mut Vec::new());
             let missed = trial.overlay.take_missed();
             if missed.is_empty() {
                 return Ok(());
             }
-            self.copy_all(missed, Access::Read, place, source, keys)?;
+            for (table, name) in missed {
+                keys.push(self.copy_named((table, &name), Access::Read, place, source)?);
+            }
         }
     }
 
     /// Runs an operation at the latest timestamp among its keys.
-    fn run_across(&mut self, spec: &Spec, op: &Op<'_>, keys: &Copies, reply: &mut Vec<u8>) -> bool {
+    fn run_across(
+        &mut self,
+        spec: &Spec,
+        op: &Op<'_>,
+        keys: &[usize],
+        reply: &mut Vec<u8>,
+    ) -> bool {
         let latest = self.overlay.align(keys).unwrap_or_default();
         let ran = self.run(spec, op, latest, reply);
         self.overlay.unalign(keys, latest);

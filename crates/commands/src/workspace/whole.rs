@@ -1,8 +1,8 @@
 //! Runs a script's whole-database commands, such as `DBSIZE`, `KEYS` and `FLUSHDB`. These lock all
 //! partitions of the database.
 //!
-//! The partitions reply with their state from before the script. This module corrects the replies
-//! for the script's uncommitted changes.
+//! If the script runs on copies, the partitions reply with their state from before it. This module
+//! corrects the replies for the script's changes.
 
 use super::{AbortReason, Workspace};
 use crate::argv::{Argv, ArgvBuf};
@@ -16,16 +16,13 @@ use crate::scan::{ClusterScan, page};
 use crate::server::flushes;
 use crate::spec::Redis;
 use quorate_base::ids::{Millis, PartitionId, TableIndex};
-use quorate_batch::machine::StateMachine;
+use quorate_batch::machine::Transactional;
 use quorate_batch::source::{KeyChange, KeySource, TableChanges};
 use quorate_batch::{Batch, OpCode, OpHead};
 use quorate_store::glob;
 use quorate_store::number::parse_int;
 use quorate_store::tables::{Access, KeyRef};
 use quorate_store::value::ValueType;
-
-/// The minimum `COUNT` of a `SCAN` in a script. Each page costs a round trip to its partition.
-const SCAN_COUNT_MIN: i64 = 1_000;
 
 impl Workspace {
     pub(super) fn execute_whole(
@@ -100,6 +97,10 @@ impl Workspace {
             false => place.partitions().iter().collect(),
         };
         let timestamps = open(partitions.iter().copied(), source)?;
+        // A flush applies to the copies, which a run on the source's own tables does not use.
+        if partitions.iter().any(|id| source.tables(*id).is_some()) {
+            return Err(AbortReason::MissingKey);
+        }
         for (partition, timestamp) in partitions.into_iter().zip(timestamps) {
             let mut flush = Batch::new();
             flush.push(OpHead { table: place.table, ..OpHead::without_keys(code, partition) }, []);
@@ -125,12 +126,13 @@ impl Workspace {
             let mut options = (2..argv.len()).step_by(2);
             options.rfind(|at| argv.get(*at).eq_ignore_ascii_case(name)).map(|at| argv.get(at + 1))
         };
-        let count =
-            option(b"count").and_then(parse_int).unwrap_or(0).max(SCAN_COUNT_MIN).to_string();
         let mut args: ArgvBuf = argv.from(0).collect();
-        if argv.len().is_multiple_of(2) {
+        let count_min = source.scan_count_min();
+        if argv.len().is_multiple_of(2)
+            && option(b"count").and_then(parse_int).unwrap_or(0) < count_min
+        {
             args.push(b"count");
-            args.push(count.as_bytes());
+            args.push(count_min.to_string().as_bytes());
         }
         open(place.partitions().iter(), source)?;
         let (mut scan, mut step) = (ClusterScan::new(code, args.argv(), place), Batch::new());
@@ -184,9 +186,9 @@ impl Workspace {
         for at in copies {
             if self.overlay.key(at).table == table {
                 let holds = self.overlay.peek(at).map(|item| item.encoding().value_type());
-                let unknown = KeyChange { was_there: false, holds };
+                let copied = KeyChange { was_there: self.overlay.was_there(at), holds };
                 let name = self.overlay.key(at).name.to_vec();
-                changes.keys.entry(name).or_insert(unknown).holds = holds;
+                changes.keys.entry(name).or_insert(copied).holds = holds;
             }
         }
         changes

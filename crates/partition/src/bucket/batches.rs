@@ -12,6 +12,7 @@ use crate::Partition;
 use crate::op::{ExecuteStatus, OpWaiter, Parked};
 use crate::prefetch::{prefetch, prefetch_further_keys};
 use quorate_base::ids::Now;
+use quorate_base::rules::{Rule, enabled};
 use quorate_batch::machine::{
     LARGEST_REPLY_BYTES_MAX, StateMachine, is_repeatable, too_long, value_bytes,
 };
@@ -96,6 +97,35 @@ impl<M: StateMachine> Bucket<M> {
         let mut run = self.begin_batch(&replies);
         for op in batch.iter() {
             if !self.execute_next(&mut run, &op, &mut replies, now, out) {
+                break;
+            }
+        }
+        self.end_batch(&run, batch, replies)
+    }
+
+    /// Runs a batch of blocking pops, whose first operation only marks it as such. Stops before a pop
+    /// that would wait for a lock or overtake a blocked client, and after a reply that `ends_run`.
+    pub fn execute_pops(
+        &mut self,
+        batch: Batch,
+        ends_run: fn(&[u8]) -> bool,
+        now: Now,
+        out: &mut Outbox,
+    ) -> Executed {
+        let mut replies = Replies::default();
+        let mut run = self.begin_batch(&replies);
+        replies.end();
+        for op in batch.iter().skip(1) {
+            let Some(partition) = self.partition(op.head.partition) else { break };
+            let (tables, mut is_awaited) = (partition.replica().tables(), false);
+            M::keys(&op, &mut |table, key| {
+                is_awaited |= tables.observers.waiters.is_awaited(table, tables.hasher().hash(key));
+            });
+            if is_awaited && enabled(Rule::PopRunsRespectQueues)
+                || partition.locks().is_none_or(|locks| locks.blocks::<M>(&op))
+                || !self.execute_next(&mut run, &op, &mut replies, now, out)
+                || ends_run(replies.get(replies.len() - 1))
+            {
                 break;
             }
         }

@@ -556,7 +556,7 @@ impl Evictor {
                 let Some(partition) = partitions.touch(id) else {
                     unreachable!("a victim is in a partition of the pool")
                 };
-                if partition.locks().is_some_and(|locks| !locks.is_locked(cache.table, &key)) {
+                if partition.locks().is_some_and(|locks| !locks.protects(cache.table, &key)) {
                     partition.local.evict(cache.table, &key, only_expiring, now);
                     let freed = bytes.min(cache.pool.evictable);
                     cache.pool.bytes -= freed;

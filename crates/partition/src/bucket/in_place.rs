@@ -54,6 +54,8 @@ pub struct InPlace<'a, M> {
     before: Option<TentativeWrite>,
     /// Whether the running program must work on copies, because a `WATCH` guards it.
     is_watching: bool,
+    /// The reply to the last read of a whole table.
+    table_reply: Vec<u8>,
 }
 
 impl<M: StateMachine> Bucket<M> {
@@ -71,6 +73,7 @@ impl<M: StateMachine> Bucket<M> {
             timestamp: None,
             before: None,
             is_watching: false,
+            table_reply: Vec::new(),
         }
     }
 }
@@ -99,6 +102,22 @@ impl<M: StateMachine> InPlace<'_, M> {
         (self.home, self.is_unlogged) = (home, false);
         (self.is_logged, self.is_ahead) = (follows_held, follows_held);
         !self.run.has_waiting_op && replies.not_leader.is_empty()
+    }
+
+    /// Starts the commit of a [long script](super::LongScript), which has used the partition `home`.
+    ///
+    /// Its reply always waits for a new entry. That proves the leadership, and logs a time by which
+    /// the keys that it found expired stay so.
+    pub fn adopt(&mut self, home: PartitionId) {
+        let local = &mut self.bucket.partitions.listed(home).local;
+        let timestamp = local.timestamp(self.now);
+        local.kind.pipeline_mut().into_iter().for_each(|log| log.set_time(timestamp));
+        (self.home, self.is_logged, self.is_ahead) = (home, local.kind.has_log(), true);
+    }
+
+    /// Returns whether the running program has used only the logged partition that it was sent to.
+    pub fn is_at_home(&self) -> bool {
+        self.is_logged
     }
 
     /// Returns whether a watched key is unchanged since its `WATCH`, or `None` if the key cannot be
@@ -217,23 +236,51 @@ impl<M: StateMachine> InPlace<'_, M> {
     }
 }
 
-impl<M: StateMachine> KeySource for InPlace<'_, M> {
-    fn open(&mut self, id: PartitionId, key: KeyRef<'_>) -> Option<Millis> {
+impl<M: StateMachine> InPlace<'_, M> {
+    /// Opens a key, or the whole partition, and returns the program's timestamp.
+    #[inline(always)]
+    fn enter(&mut self, id: PartitionId, key: Option<KeyRef<'_>>) -> Option<Millis> {
         let partition = self.bucket.partitions.get_mut(id)?;
         let is_logged = partition.pipeline().is_some();
         let is_one_step =
             if is_logged { id == self.home && !self.is_unlogged } else { !self.is_logged };
+        let locks = partition.locks()?;
         if !is_one_step
             || partition.replica().tables().restrictions.limit_clients()
-            || partition.locks()?.is_locked(key.table, key.name)
+            || key.map_or_else(
+                || !locks.table().is_empty(),
+                |key| locks.is_locked(key.table, key.name),
+            )
         {
             return None;
         }
-        let is_uncommitted = partition.local.replica.tables_mut().undo.affects(key.table, key.hash);
+        let undo = &mut partition.local.replica.tables_mut().undo;
+        let is_uncommitted = match key {
+            Some(key) => undo.affects(key.table, key.hash),
+            None => !undo.is_empty(),
+        };
         self.is_ahead |= is_uncommitted && enabled(Rule::ScriptsWaitForEarlierWrites);
         (self.is_logged, self.is_unlogged) = (is_logged, !is_logged);
         let timestamp = partition.local.timestamp(self.now);
         (*self.timestamp.get_or_insert(timestamp) == timestamp).then_some(timestamp)
+    }
+}
+
+impl<M: StateMachine> KeySource for InPlace<'_, M> {
+    fn open(&mut self, id: PartitionId, key: KeyRef<'_>) -> Option<Millis> {
+        self.enter(id, Some(key))
+    }
+
+    fn open_whole(&mut self, id: PartitionId) -> Option<Millis> {
+        self.enter(id, None)
+    }
+
+    fn read_table(&mut self, op: &Op<'_>) -> Option<&[u8]> {
+        let local = &mut self.bucket.partitions.listed(op.head.partition).local;
+        let timestamp = local.timestamp(self.now);
+        self.table_reply.clear();
+        local.replica.engine.read(op, timestamp, &mut self.table_reply);
+        Some(&self.table_reply)
     }
 
     fn tables(&mut self, id: PartitionId) -> Option<&mut Tables> {

@@ -68,7 +68,7 @@ pub struct Parking<M> {
     /// `timeout_clock`.
     tickets: BTreeMap<Ticket, (OpWaiter, PartitionId, u64)>,
     last_ticket: u64,
-    lock_wait_ms: u64,
+    pub(super) lock_wait_ms: u64,
     pub(super) timeout_clock: TimeoutClock,
     machine: PhantomData<M>,
 }

@@ -5,7 +5,7 @@
 //! | --- | --- | --- |
 //! | A read | On the tables | Its reply becomes an error. |
 //! | A one-partition transaction; a heavy write | On the tables, with a savepoint | It is undone. |
-//! | A heavy part of a multi-partition transaction | On copies of keys | The prepare is rejected. |
+//! | A heavy part of a multi-partition transaction | In a dry run | The prepare is rejected. |
 //!
 //! No replica can reject a committed entry, so an oversized one could exhaust the memory of them
 //! all. Take a `MULTI` of 35 large `ZUNIONSTORE`s, with room for one result. The leader stops at

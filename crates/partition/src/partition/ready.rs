@@ -398,6 +398,9 @@ impl<M: StateMachine> Partition<M> {
     ) {
         self.local.kind.logged().reject(completions.len());
         let (mut leader, mut cx) = self.split(now, effects);
+        if let Some(leader) = leader.as_mut().filter(|_| enabled(Rule::RollbacksAbortLongScripts)) {
+            leader.locks.abort_scripts(cx.effects);
+        }
         for completion in completions {
             turn.outcomes.extend(completion.waiters().map(|waiter| (waiter, OpOutcome::NotLeader)));
             match (completion, &mut leader) {

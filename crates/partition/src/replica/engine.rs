@@ -2,10 +2,8 @@
 //!
 //! The engine has no access to the replica's current timestamp or to its transaction records, so it
 //! cannot change the outcome of a transaction. A leader can thus use it for work that is not in the
-//! log. For example, `INCR a` inside a transaction may run twice: in a [dry run](dry_run) that
-//! computes its reply, and on the tables after the commit. The caller must check the locks.
-
-mod dry_run;
+//! log. For example, `INCR a` inside a transaction may run twice: in a dry run that computes its reply
+//! and is undone, and again after the commit. The caller must check the locks.
 
 use super::intents::{Write, Writes};
 use super::replace_reply;
@@ -14,13 +12,14 @@ use quorate_base::ids::{Incarnation, Millis, TableIndex, TxnId};
 use quorate_base::meter::{self, Work};
 use quorate_batch::encoded_ops::EncodedOps;
 use quorate_batch::machine::{
-    CommittedWrite, CostLimit, Scope, StateMachine, TxnCost, is_repeatable, too_long,
+    CommittedWrite, CostLimit, Scope, StateMachine, TxnCost, constant_replies, is_repeatable,
+    too_long,
 };
 use quorate_batch::refusal::Refusal;
 use quorate_batch::{Batch, BatchRef, Layout, Op, Replies};
 use quorate_store::collection::Thresholds;
 use quorate_store::key_state::KeyState;
-use quorate_store::tables::{Access, Expiries, KeyHasher, Overlay, Tables};
+use quorate_store::tables::{Access, Expiries, KeyHasher, TableSizes, Tables};
 use quorate_store::waiters::{Waiter, Waiters};
 use quorate_store::watches::Watches;
 use quorate_txn::prepared_part::PrepareHead;
@@ -38,8 +37,6 @@ const DISCARDED_REPLY_BYTES_RETAINED: usize = 256;
 #[derive(Debug)]
 pub struct Engine<M> {
     pub(super) tables: Tables,
-    /// The overlay for dry runs of transaction parts. Empty between uses.
-    pub(super) overlay: Overlay,
     /// A reusable buffer for decoding operations.
     layout: Layout,
     /// A buffer for replies that no client is waiting for.
@@ -54,7 +51,6 @@ impl<M: StateMachine> Engine<M> {
     pub(super) fn new(hasher: KeyHasher) -> Engine<M> {
         Engine {
             tables: Tables::new(hasher),
-            overlay: Overlay::new(hasher),
             layout: Layout::default(),
             discarded_reply: Vec::new(),
             journal: None,
@@ -66,7 +62,6 @@ impl<M: StateMachine> Engine<M> {
     /// limits.
     pub fn set_thresholds(&mut self, thresholds: Thresholds) {
         self.tables.thresholds = thresholds;
-        self.overlay.tables.thresholds = thresholds;
     }
 
     /// Runs a read-only operation. Expired items are not removed, but are recorded for
@@ -128,6 +123,59 @@ impl<M: StateMachine> Engine<M> {
             cost.run::<M>(&op, &mut self.tables, &mut replies)?;
         }
         Ok(replies)
+    }
+
+    /// Computes the replies of a transaction part without changing the tables.
+    pub(crate) fn evaluate(
+        &mut self,
+        ops: BatchRef<'_>,
+        timestamp: Millis,
+    ) -> Result<Replies, CostLimit> {
+        if let Some(replies) = constant_replies::<M>(ops.iter()) {
+            return Ok(replies);
+        }
+        self.prefetch(ops, 0);
+        // A write counts as an access when it is applied. A read runs only here.
+        self.tables.begin(timestamp, Access::Read);
+        for op in ops.iter().filter(|op| M::access(op.head.code) == Access::Read) {
+            M::keys(&op, &mut |table, key| self.tables.record_hit(table, key));
+        }
+        Ok(self.dry_run(ops, timestamp)?.1)
+    }
+
+    /// Returns the growth of the tables and the bytes of the replies that a transaction part would
+    /// cause.
+    pub(crate) fn measure(
+        &mut self,
+        ops: BatchRef<'_>,
+        timestamp: Millis,
+    ) -> Result<(TableSizes, usize), CostLimit> {
+        let counts = self.tables.counts;
+        let measured = self.dry_run(ops, timestamp);
+        self.tables.counts = counts;
+        measured.map(|(growth, replies)| (growth, replies.bytes.len()))
+    }
+
+    /// Runs operations and undoes them. Returns the growth of the tables, and the replies.
+    fn dry_run(
+        &mut self,
+        ops: BatchRef<'_>,
+        timestamp: Millis,
+    ) -> Result<(TableSizes, Replies), CostLimit> {
+        self.tables.dry_run(|tables| {
+            let (mut replies, mut cost) = (Replies::default(), TxnCost::default());
+            let before = tables.keyspace.sizes();
+            for op in ops.iter() {
+                // A standby's replay is large, and has no reply that could prevent the commit.
+                if M::replayed_changes(&op).is_some() {
+                    cost.end_reply(&mut replies)?;
+                    continue;
+                }
+                tables.begin(timestamp, M::access(op.head.code));
+                cost.run::<M>(&op, tables, &mut replies)?;
+            }
+            Ok((tables.keyspace.sizes().since(&before), replies))
+        })
     }
 
     /// Runs a read, and replaces its reply by an error if it needs too much memory.

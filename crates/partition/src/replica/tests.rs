@@ -367,15 +367,19 @@ fn replies_of_a_txn_part_are_bounded() {
     assert_eq!(value, b"$-1\r\n");
 }
 
-/// Nothing frees the overlay's garbage in the background, so a dry run must leave none.
 #[test]
-fn dry_run_frees_its_copy_of_a_large_collection() {
+fn dry_run_changes_nothing_and_leaves_no_garbage() {
     let mut replica = replica();
     let push = single("rpush", &["list", &"v".repeat(1_000)]);
     (0..200).for_each(|_| replica.run(&push.op(0), Millis(5), &mut Vec::new()));
-    for name in ["llen", "del"] {
-        replica.engine.evaluate(single(name, &["list"]).as_batch_ref(), Millis(5)).unwrap();
-        assert_eq!(replica.engine.overlay.tables.garbage_bytes(), 0, "{name}");
+    let (before, hash) = (replica.digest(), replica.tables().hasher().hash(b"list"));
+    let watches = &mut replica.tables_mut().observers.watches;
+    let version = watches.watch(TableIndex::default(), hash, None, Millis(5));
+    for (name, args) in [("lpop", &["list"][..]), ("del", &["list"]), ("flushdb", &[])] {
+        replica.engine.evaluate(single(name, args).as_batch_ref(), Millis(5)).unwrap();
+        assert_eq!((replica.digest(), replica.tables().garbage_bytes()), (before, 0), "{name}");
+        let key = (TableIndex::default(), &b"list"[..]);
+        assert!(replica.tables().is_unchanged(key, version, Millis(5)), "{name}");
     }
 }
 

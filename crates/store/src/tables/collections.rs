@@ -231,14 +231,19 @@ impl Tables {
                 }
             }
             Value::Large(_) => {
-                undo.before_edit(table, hash, items.at(place));
+                let mut journal = undo.before_large_edit(table, hash, items.at(place));
                 (changed, is_empty, garbage, result) = items.edit(place, |item| {
                     let Some(large) = item.large_mut() else {
                         unreachable!("the collection was just seen to be large")
                     };
-                    let (draft, made) = change(builder.draft(Form::Large(large)));
+                    let draft =
+                        Draft { journal: journal.as_mut(), ..builder.draft(Form::Large(large)) };
+                    let (draft, made) = change(draft);
                     (draft.changed, draft.is_empty(), draft.garbage, made)
                 });
+                if let Some(journal) = journal {
+                    undo.after_large_edit(table, hash, items.at(place), journal);
+                }
             }
         }
         if changed && is_empty {

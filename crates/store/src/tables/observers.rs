@@ -84,11 +84,6 @@ impl Observers {
         self.missed.replace(BTreeSet::new()).unwrap_or_default()
     }
 
-    /// Stops recording the keys that lookups do not find.
-    pub fn ignore_misses(&mut self) {
-        self.missed = None;
-    }
-
     /// Records that a lookup did not find the key.
     #[inline]
     pub(super) fn on_miss(&mut self, table: TableIndex, key: &[u8], is_read: bool) {

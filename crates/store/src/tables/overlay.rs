@@ -1,9 +1,8 @@
 //! The overlay: a scratch store in which commands run on copies of keys, and leave the originals
 //! unchanged.
 //!
-//! It has three users: scripts, cross-partition commands that the transaction coordinator evaluates
-//! itself, and the dry run in which a 2PC participant computes its replies. The copy of a large
-//! collection shares its memory with the original.
+//! It serves scripts, and the commands that a Coordinator evaluates on keys from several
+//! partitions. The copy of a large collection shares its memory with the original.
 //!
 //! Each copy has the timestamp at which its partition read it, and expires by that timestamp. The
 //! timestamps may differ, for example because of clock skew.
@@ -41,6 +40,8 @@ struct KeyCopy {
     hash: u64,
     name: Range<usize>,
     timestamp: Millis,
+    /// Whether the key existed when it was copied.
+    was_there: bool,
     is_written: bool,
 }
 
@@ -64,12 +65,6 @@ impl Overlay {
         0..self.copies.len()
     }
 
-    /// Returns the total size of the keys' names, in bytes.
-    #[inline]
-    pub fn name_bytes(&self) -> usize {
-        self.names.len()
-    }
-
     /// Returns the bytes that commands have added to the copies.
     pub fn growth(&self) -> TableSizes {
         self.tables.keyspace.sizes().since(&self.inserted)
@@ -89,7 +84,7 @@ impl Overlay {
     /// have no copy yet. Does not notify watchers or record events.
     #[inline]
     pub fn insert(&mut self, key: KeyRef<'_>, timestamp: Millis, held: Option<HeldValue>) -> usize {
-        let KeyRef { table, hash, name } = key;
+        let (KeyRef { table, hash, name }, was_there) = (key, held.is_some());
         if let Some(held) = held {
             let item = Item::of(name, held.value.unpacked(self.tables.hasher()), held.expires);
             self.tables.begin(timestamp, Access::Write);
@@ -100,8 +95,40 @@ impl Overlay {
         self.names.extend_from_slice(name);
         self.index.insert_unique(hash, at, |at| self.copies[*at].hash);
         let name = start..self.names.len();
-        self.copies.push(KeyCopy { table, hash, name, timestamp, is_written: false });
+        self.copies.push(KeyCopy { table, hash, name, timestamp, was_there, is_written: false });
         at
+    }
+
+    /// Removes the copies from number `first` on whose keys were absent and still are, and
+    /// renumbers the others. `DEL` of a million absent keys then needs no memory.
+    pub fn forget_absent(&mut self, first: usize) {
+        let mut kept = first;
+        let mut end = self.copies.get(first).map_or(self.names.len(), |copy| copy.name.start);
+        for at in first..self.copies.len() {
+            let KeyRef { table, hash, name } = self.key(at);
+            let stays =
+                self.copies[at].was_there || self.tables.keyspace.item(table, hash, name).is_some();
+            let Ok(mut entry) = self.index.find_entry(hash, |other| *other == at) else {
+                unreachable!("each copy is in the index")
+            };
+            if !stays {
+                entry.remove();
+                continue;
+            }
+            *entry.get_mut() = kept;
+            let name = self.copies[at].name.clone();
+            self.copies[at].name = end..end + name.len();
+            self.names.copy_within(name.clone(), end);
+            self.copies.swap(kept, at);
+            (kept, end) = (kept + 1, end + name.len());
+        }
+        self.copies.truncate(kept);
+        self.names.truncate(end);
+    }
+
+    /// Returns whether the key of a copy existed when it was copied.
+    pub fn was_there(&self, at: usize) -> bool {
+        self.copies[at].was_there
     }
 
     /// Returns the key of a copy.
@@ -159,19 +186,19 @@ impl Overlay {
         missed
     }
 
-    /// Prepares copies for a command that uses them together, and returns the latest of their
+    /// Prepares distinct copies for a command that uses them together, and returns the latest of their
     /// timestamps, at which it must run. [`Overlay::unalign`] must follow the command.
     ///
     /// Each key's expiry is shifted by as much as its timestamp, so a value that moves between
     /// partitions keeps its remaining TTL. The expiries of hash fields are not shifted.
-    pub fn align(&mut self, copies: &BTreeSet<usize>) -> Option<Millis> {
+    pub fn align(&mut self, copies: &[usize]) -> Option<Millis> {
         let latest = copies.iter().map(|at| self.timestamp(*at)).max()?;
         copies.iter().for_each(|at| self.shift_expiry(*at, self.timestamp(*at), latest));
         Some(latest)
     }
 
     /// Shifts the expiries back from the timestamp that [`Overlay::align`] returned.
-    pub fn unalign(&mut self, copies: &BTreeSet<usize>, latest: Millis) {
+    pub fn unalign(&mut self, copies: &[usize], latest: Millis) {
         copies.iter().for_each(|at| self.shift_expiry(*at, latest, self.timestamp(*at)));
     }
 

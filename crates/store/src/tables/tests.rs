@@ -445,9 +445,9 @@ fn aligned_copy_keeps_its_remaining_ttl() {
         let held = HeldValue { value: ValueBuf::string(b"v".to_vec()), expires: Some(expires) };
         let behind = overlay.insert(overlay.tables.key(index(0), b"a"), Millis(3), Some(held));
         let ahead = overlay.insert(overlay.tables.key(index(0), b"b"), Millis(10), None);
-        assert_eq!(overlay.align(&[behind, ahead].into()), Some(Millis(10)));
+        assert_eq!(overlay.align(&[behind, ahead]), Some(Millis(10)));
         assert_eq!(overlay.peek(behind).unwrap().expires(), Some(moved));
-        overlay.unalign(&[behind, ahead].into(), Millis(10));
+        overlay.unalign(&[behind, ahead], Millis(10));
         assert_eq!(overlay.peek(behind).unwrap().expires(), Some(Millis(moved.0 - 7)));
     }
 }

@@ -14,8 +14,9 @@
 //! If entry 7 commits, its two records are dropped. If entry 8 is then lost, `a` is truncated to
 //! "2".
 //!
-//! Records avoid large copies. A deleted item moves here, a small edit of a long string saves only
-//! the edited bytes, and a large collection saves a copy-on-write clone.
+//! Records avoid large copies. A deleted item moves here, and a small edit of a long string saves
+//! only the edited bytes. A large collection saves [the edited members](crate::journal), or a
+//! copy-on-write clone.
 //!
 //! Once a key's whole state is recorded, its further changes in the same entry need no record. An
 //! entry that overwrites a large value many times therefore keeps only the original.
@@ -26,11 +27,13 @@
 use super::keyspace::Keyspace;
 use super::{KeyRef, Tables};
 use crate::item::{Item, ItemRef};
-use crate::value::{Encoding, Value, ValueBuf};
+use crate::journal::{Journal, SavedMembers};
+use crate::value::{Encoding, Value, ValueBuf, ValueType};
 use hashbrown::HashMap;
 use quorate_base::ids::{Millis, TableIndex};
 use smallvec::SmallVec;
 use std::collections::VecDeque;
+use std::mem::take;
 use std::ops::Range;
 
 /// The number of records for which an empty log keeps its buffers.
@@ -103,6 +106,7 @@ enum KeyPart {
     Copied(Item),
     Expiry(SavedName, Option<Millis>),
     String(Box<StringPart>),
+    Members(Box<(SavedName, SavedMembers)>),
     /// Nothing, because an earlier record of the same entry has the key's whole state.
     Merged,
 }
@@ -193,6 +197,45 @@ impl UndoLog {
         }
     }
 
+    /// Prepares for an edit of a large collection. If the result is a journal, the edit must keep it
+    /// and pass it to [`UndoLog::after_large_edit`].
+    #[inline]
+    pub(super) fn before_large_edit(
+        &mut self,
+        table: TableIndex,
+        hash: u64,
+        item: ItemRef<'_>,
+    ) -> Option<Journal> {
+        if !self.is_recording || self.covering_record(table, hash, item.key()).is_some() {
+            return None;
+        }
+        if matches!(item.encoding().value_type(), ValueType::List | ValueType::Stream) {
+            self.push_copy(table, hash, item);
+            return None;
+        }
+        Some(Journal::Members(SavedMembers::default()))
+    }
+
+    /// Records the journal of an edit, which has left `item` behind.
+    #[inline(never)]
+    pub(super) fn after_large_edit(
+        &mut self,
+        table: TableIndex,
+        hash: u64,
+        item: ItemRef<'_>,
+        journal: Journal,
+    ) {
+        let state = match journal {
+            Journal::Members(members) => KeyPart::Members(Box::new((item.key().into(), members))),
+            Journal::Whole(large) => {
+                let copy = Item::of(item.key(), ValueBuf::Large(large), item.expires());
+                copy.as_ref().set_access_stats(item.access_stats());
+                KeyPart::Copied(copy)
+            }
+        };
+        self.push(UndoRecord::Key { table, hash, state });
+    }
+
     /// Saves a copy of a small item whose value is about to be replaced by one of the same length,
     /// so that it can be overwritten in place. Returns false for other items, which the caller must
     /// [keep](Self::keep).
@@ -274,7 +317,9 @@ impl UndoLog {
         let at = self.latest(table, hash).filter(|at| *at >= self.index.whole_until)?;
         let is_whole = match self.part(at).filter(|part| part.name() == name)? {
             KeyPart::Absent(_) | KeyPart::Moved(_) | KeyPart::Copied(_) => true,
-            KeyPart::Expiry(..) | KeyPart::String(_) | KeyPart::Merged => false,
+            KeyPart::Expiry(..) | KeyPart::String(_) | KeyPart::Members(_) | KeyPart::Merged => {
+                false
+            }
         };
         if is_whole && at >= self.saved {
             self.changes += 1;
@@ -402,6 +447,7 @@ impl UndoRecord {
                 KeyPart::Absent(name) | KeyPart::Expiry(name, _) => name.len(),
                 KeyPart::Merged => 0,
                 KeyPart::String(part) => part.name.len() + part.bytes.len(),
+                KeyPart::Members(part) => size_of_val(&**part) + part.0.len() + part.1.bytes(),
             }
     }
 
@@ -422,6 +468,7 @@ impl KeyPart {
             KeyPart::Absent(name) | KeyPart::Expiry(name, _) => name,
             KeyPart::Moved(item) | KeyPart::Copied(item) => item.as_ref().key(),
             KeyPart::String(part) => &part.name,
+            KeyPart::Members(part) => &part.0,
             KeyPart::Merged => &[],
         }
     }
@@ -448,6 +495,11 @@ impl KeyPart {
                 let Some((items, place)) = keyspace.find_mut(table, hash, name) else { return };
                 let other = std::mem::replace(expires, items.at(place).expires());
                 items.edit(place, |item| item.set_expires(other));
+            }
+            KeyPart::Members(part) => {
+                let (name, members) = &mut **part;
+                let Some((items, place)) = keyspace.find_mut(table, hash, name) else { return };
+                items.edit(place, |item| item.large_mut().map(|large| members.exchange(large)));
             }
             KeyPart::String(part) => {
                 let Some((items, place)) = keyspace.find_mut(table, hash, &part.name) else {
@@ -544,9 +596,26 @@ impl Tables {
     /// Undoes one request, and frees its values at once. That takes less time than building them
     /// did, and aborted requests would otherwise leave garbage faster than it is freed.
     pub fn abandon(&mut self, savepoint: Savepoint) {
-        let earlier = std::mem::take(&mut self.garbage);
+        let earlier = take(&mut self.garbage);
         self.roll_back(savepoint);
         self.garbage = earlier;
+    }
+
+    /// Calls `write`, and undoes its changes. No watcher, blocked client or subscriber learns of them,
+    /// and they do not guide eviction.
+    pub fn dry_run<T>(&mut self, write: impl FnOnce(&mut Tables) -> T) -> T {
+        // The positions of the two logs must differ, because they identify cleared tables.
+        let (first, saved) = (self.undo.end(), self.undo.end());
+        let own = UndoLog { is_recording: true, first, saved, ..UndoLog::default() };
+        let undo = std::mem::replace(&mut self.undo, own);
+        let (observers, accesses) = (take(&mut self.observers), take(&mut self.accesses));
+        let (eventual, garbage) = (self.eventual.take(), take(&mut self.garbage));
+        let expirations = self.counts.expirations;
+        let result = write(self);
+        self.roll_back(Savepoint(first));
+        (self.undo, self.observers, self.accesses) = (undo, observers, accesses);
+        (self.eventual, self.garbage, self.counts.expirations) = (eventual, garbage, expirations);
+        result
     }
 
     /// Calls `read` with the keyspace as it is without the uncommitted changes. A copy that `read`

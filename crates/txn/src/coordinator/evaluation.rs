@@ -58,6 +58,7 @@ pub(super) fn evaluate<M: StateMachine>(
             M::keys(&op, &mut |table, key| {
                 copies.extend(overlay.find(overlay.tables.key(table, key)))
             });
+            let copies = Vec::from_iter(copies);
             let timestamp = overlay.align(&copies).unwrap_or(latest);
             overlay.tables.begin(timestamp, M::access(op.head.code));
             cost.run::<M>(&op, &mut overlay.tables, &mut replies)

@@ -1,6 +1,6 @@
 //! A generated request, and the commands that it consists of.
 
-use crate::client::{Request, abbreviate};
+use crate::client::{Request, abbreviate, interpreter};
 use quorate_base::ids::{PartitionId, TableIndex};
 use quorate_batch::machine::StateMachine;
 use quorate_batch::{Batch, OpHead};
@@ -18,11 +18,6 @@ pub type Key = (u8, Vec<u8>);
 /// The errors that commands return without any fault. The serial run must return the same ones.
 const ERRORS: &[&str] =
     &["ERR", "WRONGTYPE", "NOGROUP", "BUSYGROUP", "BUSYKEY", "INVALIDOBJ", "CONFLICT", "UNBLOCKED"];
-
-/// Runs the commands in `ARGV`, each of which follows its length, and returns all their replies.
-const SCRIPT: &str = "local replies, at = {}, 1 while at <= #ARGV do local last = at + ARGV[at] \
-    table.insert(replies, redis.pcall(unpack(ARGV, at + 1, last))) at = last + 1 end \
-    return replies";
 
 /// A data command with a valid number of arguments, and the table that is selected for it.
 #[derive(Clone, Debug)]
@@ -162,7 +157,8 @@ impl Program {
             Form::Script => {
                 let declared: Vec<_> =
                     self.commands.iter().flat_map(names).filter(|_| rng.one_in(2)).collect();
-                let head = ["EVAL", SCRIPT, &declared.len().to_string()].map(Vec::from);
+                let head = ["EVAL", &interpreter("pcall", rng), &declared.len().to_string()]
+                    .map(Vec::from);
                 let counted = body
                     .into_iter()
                     .flat_map(|args| [args.len().to_string().into_bytes()].into_iter().chain(args));

@@ -1,0 +1,414 @@
+//! Runs a long program in place: at the leader of its keys, in slices, on copies of the keys that
+//! it writes.
+//!
+//! BullMQ's `drain` of 500,000 jobs is the typical case. It names three million keys, all in one
+//! partition. [`LongScript`] locks them as the script proceeds, and this module runs the calls and
+//! commits their effects.
+//!
+//! The program is sent alone, with its sources, and with one more argument in front:
+//!
+//! ```text
+//! arguments: | time limit in ms, 8 | the program's arguments ..
+//! ```
+//!
+//! The calls of a `MULTI` share one workspace, so one of them cannot be undone alone. If a call is
+//! killed or reaches a limit, the program starts again and skips that call.
+
+use crate::call::{
+    CallList, EXECUTED, NEEDS_LOCKS, NEEDS_TIME, ScriptCall, Sources, WATCH_FAILED, is_call,
+    push_length_prefixed, split_answer,
+};
+use crate::coroutine::{Coroutine, Slice, Slices};
+use crate::evaluator::CallOutcome;
+use crate::job::{Job, REFRESHES_MAX};
+use crate::schedule::with_sources;
+use crate::tally::CommandTally;
+use crate::transaction::{Transaction, is_transaction, visit_keys};
+use crate::{Evaluator, RunContext};
+use quorate_base::ids::{Millis, Now, PartitionId, TableIndex};
+use quorate_base::meter;
+use quorate_batch::machine::StateMachine;
+use quorate_batch::refusal::Refusal;
+use quorate_batch::source::KeySource;
+use quorate_batch::{Batch, Op, OpHead, OpResult, Replies};
+use quorate_commands::Redis;
+use quorate_commands::reply::Reply;
+use quorate_partition::bucket::{Bucket, Executed, LongScript, Outbox, ScriptStatus};
+use quorate_store::key_state::HeldValue;
+use quorate_store::tables::KeyRef;
+use quorate_txn::protocol::LockKey;
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::time::Duration;
+
+/// Returns the batch that runs `program` at the leader of `home`, for at most `time_max`.
+pub fn request(
+    program: &Op<'_>,
+    sources: &Sources,
+    home: PartitionId,
+    time_max: Duration,
+) -> Batch {
+    let (mut plain, mut batch) = (Batch::new(), Batch::new());
+    plain.push_op(program);
+    batch.push_arg(&u64::try_from(time_max.as_millis()).unwrap_or(u64::MAX).to_le_bytes());
+    batch.push(
+        OpHead { partition: home, ..program.head },
+        with_sources(&plain, sources).op(0).args.iter(),
+    );
+    batch
+}
+
+/// Returns the time limit of a batch if it is a [`request`].
+#[inline]
+pub fn time_max(batch: &Batch) -> Option<Duration> {
+    let op = (batch.len() == 1 && is_call(batch.head(0))).then(|| batch.op(0))?;
+    Some(Duration::from_millis(u64::from_le_bytes(op.args.get(0).try_into().ok()?)))
+}
+
+/// The result of a [`request`]. The program has had no effect unless it is answered.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LongOutcome<'a> {
+    /// The program has this answer.
+    Answered(&'a [u8]),
+    /// It has reached the request's time limit.
+    NeedsTime,
+    /// It needs a key of another partition.
+    NeedsLocks,
+    /// It has lost its locks or its leader.
+    Aborted,
+}
+
+impl LongOutcome<'_> {
+    /// Interprets the replies to a [`request`].
+    pub fn of(replies: &Replies) -> LongOutcome<'_> {
+        match replies.result(0) {
+            OpResult::Answered([NEEDS_TIME]) => LongOutcome::NeedsTime,
+            OpResult::Answered([NEEDS_LOCKS]) => LongOutcome::NeedsLocks,
+            OpResult::Answered(answer) => LongOutcome::Answered(answer),
+            OpResult::NotLeader | OpResult::Deferred => LongOutcome::Aborted,
+        }
+    }
+}
+
+/// A long program at its leader. The caller gives it turns until it has ended.
+pub struct LongRun {
+    batch: Batch,
+    program: Rc<Program>,
+    /// The evaluator from which each run forks its own.
+    evaluator: Evaluator,
+    /// The run in progress, or `None` if the next turn starts one.
+    run: Option<Coroutine<RunEnd>>,
+    refreshes: u32,
+}
+
+/// The state that a run shares with its [`LongRun`].
+struct Program {
+    transaction: Transaction,
+    is_transaction: bool,
+    home: PartitionId,
+    keys: RefCell<LongScript<Redis>>,
+    /// The index of the running call.
+    current: Cell<usize>,
+    /// The answers of the calls that are skipped, by index.
+    stopped: RefCell<BTreeMap<usize, Vec<u8>>>,
+}
+
+enum RunEnd {
+    /// The program has this answer. Its effects and its tally are in the evaluator.
+    Done(Box<Evaluator>, Vec<u8>),
+    /// A call has been stopped.
+    Restart,
+    NeedsLocks,
+}
+
+/// The state of a long program after a turn.
+#[derive(Debug)]
+pub enum Turn {
+    /// It can continue at once.
+    Running,
+    /// It waits for a lock.
+    Waiting,
+    /// It starts again at a new timestamp, and its time counts afresh.
+    Refreshed,
+    /// It has ended, and has run these commands.
+    Ended(Executed, CommandTally),
+}
+
+impl LongRun {
+    /// Begins a [`request`].
+    ///
+    /// # Errors
+    /// Returns the replies if `bucket` cannot run the request.
+    pub fn begin(
+        batch: Batch,
+        bucket: &mut Bucket<Redis>,
+        evaluator: &Evaluator,
+    ) -> Result<LongRun, Box<Executed>> {
+        let op = Op { args: batch.op(0).args.tail(1), ..batch.op(0) };
+        let (home, is_transaction) = (op.head.partition, is_transaction(&op));
+        let Some(transaction) = decode(&op) else {
+            return Err(answered(batch, &[NEEDS_LOCKS]).into());
+        };
+        let mut declared = Vec::new();
+        let mut declare = |table, key: &[u8], _| {
+            if evaluator.slot_map.partition_of_key(table, key) == home {
+                declared.push(LockKey::Key(table, key.to_vec()));
+            }
+        };
+        visit_keys(&op, &mut declare);
+        if transaction.watched.iter().any(|(id, _)| *id != home) {
+            return Err(answered(batch, &[NEEDS_LOCKS]).into());
+        }
+        let watched = transaction.watched.iter();
+        let watched = watched.map(|(_, one)| LockKey::Key(one.table, one.key.clone()));
+        let access = Job::access(&transaction.calls);
+        let Some(keys) = bucket.begin_script(home, access, declared.into_iter().chain(watched))
+        else {
+            return Err(aborted(batch).into());
+        };
+        let (keys, current, stopped) = (RefCell::new(keys), Cell::new(0), RefCell::default());
+        let program =
+            Rc::new(Program { transaction, is_transaction, home, keys, current, stopped });
+        Ok(LongRun { batch, program, evaluator: evaluator.fork(), run: None, refreshes: 0 })
+    }
+
+    /// Returns the call that is running, with its index.
+    pub fn current_call(&self) -> (usize, Op<'_>) {
+        let index = self.program.current.get();
+        (index, self.program.transaction.calls.ops().op(index))
+    }
+
+    /// Makes the running call fail with `error` as its reply, without any effect.
+    pub fn stop(&mut self, error: &str) {
+        let mut answer = Vec::new();
+        Reply::new(&mut answer, false).error(error);
+        self.program.stopped.borrow_mut().insert(self.program.current.get(), answer);
+        self.run = None;
+    }
+
+    /// Makes requests for the program's keys fail with `-BUSY`.
+    pub fn mark_busy(&self, bucket: &mut Bucket<Redis>) {
+        bucket.mark_script_busy(&self.program.keys.borrow());
+    }
+
+    /// Ends the program without any effect. Its sender tries again, with more time if `needs_time`.
+    pub fn abandon(
+        &mut self,
+        needs_time: bool,
+        bucket: &mut Bucket<Redis>,
+        out: &mut Outbox,
+    ) -> Turn {
+        let batch = self.end(bucket, out);
+        let executed = if needs_time { answered(batch, &[NEEDS_TIME]) } else { aborted(batch) };
+        Turn::Ended(executed, CommandTally::default())
+    }
+
+    /// Runs the program for one slice, if it has the locks that it needs.
+    pub fn turn(
+        &mut self,
+        bucket: &mut Bucket<Redis>,
+        slice: Slice,
+        now: Now,
+        out: &mut Outbox,
+    ) -> Turn {
+        if !self.program.is_transaction
+            && let Some(answer) = self.program.stopped.take().remove(&0)
+        {
+            return self.answer(&answer, bucket, out);
+        }
+        let status = bucket.begin_turn(&mut self.program.keys.borrow_mut(), now, out);
+        match status {
+            ScriptStatus::Ready => {}
+            ScriptStatus::Waiting => return Turn::Waiting,
+            ScriptStatus::Refused(refusal) => return self.refuse(&refusal, bucket, out),
+            ScriptStatus::Aborted => return self.abandon(false, bucket, out),
+        }
+        if self.run.is_none() {
+            let (program, evaluator) = (self.program.clone(), Box::new(self.evaluator.fork()));
+            self.run = Coroutine::new(move |slices| program.run(evaluator, slices));
+        }
+        let end = self.run.as_mut().map(|run| run.resume(slice));
+        bucket.end_turn(&mut self.program.keys.borrow_mut());
+        let Some(end) = end else { return self.refuse(&Refusal::Exhausted, bucket, out) };
+        let Some(end) = end else { return Turn::Running };
+        self.run = None;
+        match end {
+            RunEnd::Restart => Turn::Running,
+            RunEnd::NeedsLocks => self.answer(&[NEEDS_LOCKS], bucket, out),
+            RunEnd::Done(..)
+                if self.refreshes < REFRESHES_MAX && self.program.keys.borrow().is_stale() =>
+            {
+                self.refreshes += 1;
+                self.program.keys.borrow_mut().restart();
+                Turn::Refreshed
+            }
+            RunEnd::Done(evaluator, answer) => self.commit(*evaluator, answer, bucket, now, out),
+        }
+    }
+
+    fn commit(
+        &mut self,
+        mut evaluator: Evaluator,
+        answer: Vec<u8>,
+        bucket: &mut Bucket<Redis>,
+        now: Now,
+        out: &mut Outbox,
+    ) -> Turn {
+        let (batch, mut replies) = (self.end(bucket, out), Replies::default());
+        let mut site = bucket.in_place(&replies, now);
+        site.adopt(self.program.home);
+        match evaluator.commit(0, &mut site) {
+            Ok(()) => replies.bytes = answer,
+            // The commit protocol reports the error of a transaction.
+            Err(_) if self.program.is_transaction => replies.bytes.push(NEEDS_LOCKS),
+            Err(refusal) => Redis::refuse(&refusal, &mut replies.bytes),
+        }
+        replies.end();
+        Turn::Ended(site.end(batch, replies), evaluator.buffers.tally)
+    }
+
+    fn refuse(&mut self, refusal: &Refusal, bucket: &mut Bucket<Redis>, out: &mut Outbox) -> Turn {
+        let mut answer = Vec::new();
+        Redis::refuse(refusal, &mut answer);
+        self.answer(&answer, bucket, out)
+    }
+
+    /// Ends the program without any effect.
+    fn answer(&mut self, answer: &[u8], bucket: &mut Bucket<Redis>, out: &mut Outbox) -> Turn {
+        Turn::Ended(answered(self.end(bucket, out), answer), CommandTally::default())
+    }
+
+    /// Stops the run, releases the locks, and returns the request.
+    fn end(&mut self, bucket: &mut Bucket<Redis>, out: &mut Outbox) -> Batch {
+        self.run = None;
+        bucket.end_script(&self.program.keys.borrow(), out);
+        std::mem::take(&mut self.batch)
+    }
+}
+
+impl Program {
+    /// Runs all calls that are not stopped.
+    fn run(&self, mut evaluator: Box<Evaluator>, mut slices: &Slices<'_>) -> RunEnd {
+        let Transaction { calls, watched } = &self.transaction;
+        if !watched.iter().all(|(_, key)| self.keys.borrow().is_unchanged(key)) {
+            return RunEnd::Done(evaluator, vec![WATCH_FAILED]);
+        }
+        let mut source = WaitingSource { keys: &self.keys, slices, table_reply: Vec::new() };
+        let (mut tally, mut answers) = (CommandTally::default(), vec![EXECUTED]);
+        for (index, call) in calls.ops().iter().enumerate() {
+            let mut answer = self.stopped.borrow().get(&index).cloned().unwrap_or_default();
+            if answer.is_empty() {
+                self.current.set(index);
+                match evaluator.run(&call, calls.text(index), &mut source, &mut slices, &mut answer)
+                {
+                    Ok(CallOutcome::Executed) => {}
+                    Ok(CallOutcome::Refused) => {
+                        self.stopped.borrow_mut().insert(index, answer);
+                        return RunEnd::Restart;
+                    }
+                    Err(_) => return RunEnd::NeedsLocks,
+                }
+                evaluator.buffers.tally.iter().for_each(|(spec, counts)| tally.add(spec, counts));
+            }
+            if !self.is_transaction {
+                answers = answer;
+                break;
+            }
+            push_length_prefixed(&answer, &mut answers);
+            // Only the path with locks can abort all calls for lack of memory.
+            let bytes = answers.len() + evaluator.workspace.growth().total();
+            if split_answer(&answer).0.starts_with(b"-OOM")
+                || bytes > meter::grant()
+                || slices.is_late(false)
+            {
+                return RunEnd::NeedsLocks;
+            }
+        }
+        let age_ms = self.keys.borrow().age_ms();
+        evaluator.workspace.postpone_ttls(age_ms, self.home, &mut source);
+        evaluator.buffers.tally = tally;
+        RunEnd::Done(evaluator, answers)
+    }
+}
+
+/// The keys of a long script, as a source that pauses the run until it has each lock.
+struct WaitingSource<'a> {
+    keys: &'a RefCell<LongScript<Redis>>,
+    slices: &'a Slices<'a>,
+    table_reply: Vec<u8>,
+}
+
+impl WaitingSource<'_> {
+    #[inline]
+    fn wait_for(&self, open: impl Fn(&mut LongScript<Redis>) -> Option<Millis>) -> Option<Millis> {
+        loop {
+            let timestamp = open(&mut self.keys.borrow_mut());
+            if timestamp.is_some() || !self.keys.borrow().must_wait() || !self.slices.pause() {
+                return timestamp;
+            }
+        }
+    }
+}
+
+impl KeySource for WaitingSource<'_> {
+    fn open(&mut self, partition: PartitionId, key: KeyRef<'_>) -> Option<Millis> {
+        self.wait_for(|keys| keys.open(partition, key))
+    }
+
+    fn snapshot(&mut self, partition: PartitionId, key: KeyRef<'_>) -> Option<HeldValue> {
+        self.keys.borrow_mut().snapshot(partition, key)
+    }
+
+    fn is_held(&self, partition: PartitionId) -> bool {
+        self.keys.borrow().is_held(partition)
+    }
+
+    fn read(&mut self, op: &Op<'_>, key: KeyRef<'_>, reply: &mut Vec<u8>) -> bool {
+        self.keys.borrow_mut().read(op, key, reply)
+    }
+
+    fn memory_refusal(&self, table: TableIndex) -> Option<Refusal> {
+        self.keys.borrow().memory_refusal(table)
+    }
+
+    fn open_whole(&mut self, partition: PartitionId) -> Option<Millis> {
+        self.wait_for(|keys| keys.open_whole(partition))
+    }
+
+    fn read_table(&mut self, op: &Op<'_>) -> Option<&[u8]> {
+        self.table_reply = self.keys.borrow_mut().read_table(op)?.to_vec();
+        Some(&self.table_reply)
+    }
+}
+
+/// Returns a program as a transaction, with the sources that its calls carry. A script call becomes
+/// the only call.
+fn decode(program: &Op<'_>) -> Option<Transaction> {
+    let mut transaction = match is_transaction(program) {
+        true => Transaction::decode(program, &Sources::new())?,
+        false => Transaction { calls: CallList::default(), watched: Vec::new() },
+    };
+    let CallList { ops, sources, .. } = &mut transaction.calls;
+    if !is_transaction(program) {
+        ops.push_op(program);
+    }
+    for call in ops.iter() {
+        sources
+            .entry(ScriptCall::read(&call)?.sha)
+            .or_insert_with(|| ScriptCall::text(&call).into());
+    }
+    (!ops.is_empty()).then_some(transaction)
+}
+
+fn answered(batch: Batch, answer: &[u8]) -> Executed {
+    let mut replies = Replies::default();
+    replies.push(answer);
+    Executed::Done(batch, replies)
+}
+
+fn aborted(batch: Batch) -> Executed {
+    let mut replies = Replies { not_leader: vec![0], ..Replies::default() };
+    replies.end();
+    Executed::Done(batch, replies)
+}

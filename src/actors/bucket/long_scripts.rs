@@ -1,0 +1,153 @@
+//! Gives turns to the long programs that run in place in this Bucket, and enforces their limits.
+
+use super::{Bucket, Requester};
+use crate::actors::long_scripts::{KILLED, Listed, log_busy, timed_out};
+use crate::actors::time_slice::{await_long_slice, long_slice};
+use crate::actors::worker::WorkerState;
+use actix::{AsyncContext, Context, Handler, Message};
+use quorate_batch::Batch;
+use quorate_partition::bucket::Executed;
+use quorate_scripting::long::{LongRun, Turn};
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+
+/// How often a program that waits for a lock asks whether it has been granted.
+const LOCK_POLL: Duration = Duration::from_millis(1);
+
+/// A Bucket's long programs, each under the number with which it waits for its next turn.
+#[derive(Default)]
+pub(super) struct LongPrograms {
+    waiting: BTreeMap<u64, LongProgram>,
+    turns: u64,
+}
+
+impl std::fmt::Debug for LongPrograms {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{} long programs", self.waiting.len())
+    }
+}
+
+/// The turn with this number has come.
+#[derive(Message)]
+#[rtype(result = "()")]
+struct TakeTurn(u64);
+
+struct LongProgram {
+    run: LongRun,
+    requester: Requester,
+    worker: Rc<WorkerState>,
+    /// The time at which the sender's permit ends, if it does.
+    permitted_until: Option<Instant>,
+    /// The running call's index and entry, once the program has its first locks.
+    listed: Option<(usize, Listed)>,
+    is_busy: bool,
+}
+
+impl Bucket {
+    /// Begins a long program, which may run for `time_max`.
+    #[cold]
+    pub(super) fn begin_long(
+        &mut self,
+        batch: Batch,
+        time_max: Duration,
+        requester: Requester,
+        ctx: &mut Context<Self>,
+    ) {
+        let Some(worker) = self.worker.clone() else {
+            unreachable!("a Bucket is wired before it serves")
+        };
+        let begun = LongRun::begin(batch, &mut self.core, &worker.scripts.evaluator.borrow());
+        match begun {
+            Ok(run) => {
+                let permitted_until = Instant::now().checked_add(time_max);
+                let program = LongProgram {
+                    run,
+                    requester,
+                    worker,
+                    permitted_until,
+                    listed: None,
+                    is_busy: false,
+                };
+                self.await_turn(program, false, ctx);
+            }
+            Err(executed) => self.deliver(*executed, requester),
+        }
+    }
+
+    fn await_turn(&mut self, program: LongProgram, is_waiting: bool, ctx: &mut Context<Self>) {
+        self.long.turns += 1;
+        let (worker, own, turn) = (program.worker.clone(), ctx.address(), self.long.turns);
+        self.long.waiting.insert(turn, program);
+        actix_rt::spawn(async move {
+            if is_waiting {
+                sleep(LOCK_POLL).await;
+            }
+            await_long_slice(&worker).await;
+            own.do_send(TakeTurn(turn));
+        });
+    }
+
+    fn take_turn(&mut self, mut program: LongProgram, ctx: &mut Context<Self>) {
+        let now = self.refresh_budget();
+        let needs_time = program.permitted_until.is_some_and(|until| Instant::now() >= until);
+        // The client may have given up, and must not find the program's writes appearing later.
+        let turn = if needs_time || !self.may_start(&program.requester) {
+            program.run.abandon(needs_time, &mut self.core, &mut self.out)
+        } else {
+            self.enforce_limits(&mut program);
+            program.run.turn(&mut self.core, long_slice(&program.worker), now, &mut self.out)
+        };
+        match turn {
+            Turn::Running => {
+                let (index, call) = program.run.current_call();
+                if program.listed.as_ref().is_none_or(|(listed, _)| *listed != index) {
+                    program.listed = Some((index, self.setup.long_scripts.list(&call)));
+                }
+            }
+            Turn::Refreshed => program.listed = None,
+            Turn::Waiting => return self.await_turn(program, true, ctx),
+            Turn::Ended(executed, tally) => {
+                program.worker.statistics.count_script_commands(&tally);
+                return self.deliver(executed, program.requester);
+            }
+        }
+        self.await_turn(program, false, ctx);
+    }
+
+    fn enforce_limits(&mut self, program: &mut LongProgram) {
+        let Some((_, listed)) = &program.listed else { return };
+        let script_time = program.worker.node.limits().script_time;
+        let threshold = program.worker.scripts.busy_threshold();
+        if listed.is_killed() {
+            program.run.stop(KILLED);
+            program.listed = None;
+        } else if listed.elapsed() >= script_time {
+            program.run.stop(&timed_out(script_time));
+            program.listed = None;
+        } else if !program.is_busy && listed.elapsed() >= threshold {
+            program.is_busy = true;
+            log_busy(threshold);
+            program.run.mark_busy(&mut self.core);
+        }
+    }
+
+    fn deliver(&mut self, executed: Executed, requester: Requester) {
+        match executed {
+            Executed::Done(batch, replies) => requester.reply(batch, replies),
+            Executed::Parked(parked) => self.park(parked, requester),
+        }
+    }
+}
+
+impl Handler<TakeTurn> for Bucket {
+    type Result = ();
+
+    fn handle(&mut self, TakeTurn(turn): TakeTurn, ctx: &mut Context<Self>) {
+        let Some(program) = self.long.waiting.remove(&turn) else {
+            unreachable!("a turn comes once")
+        };
+        self.take_turn(program, ctx);
+    }
+}
