@@ -19,12 +19,11 @@ use quorate_commands::{Redis, spec};
 use quorate_partition::record::{EntryWriter, OutcomeMarker};
 use quorate_partition::replica::{ApplyResults, Replica};
 use quorate_partition::tail::{LogEnd, LogPosition, LogRun};
-use quorate_store::key_state::{HeldValue, KeyState};
 use quorate_store::packed::intset::IntSetMut;
 use quorate_store::packed::{Element, PackedMut};
-use quorate_store::tables::{Access, ValueBuf};
+use quorate_store::tables::Access;
 use quorate_store::waiters::Waiter;
-use quorate_txn::protocol::{Decision, LockKey, LockRequest, Prepare, Prepared, TxnPart};
+use quorate_txn::protocol::{Decision, LockKey, LockRequest, Prepare, TxnPart};
 use quorate_wal::Records;
 use quorate_wire::Packet;
 use std::fs;
@@ -147,7 +146,7 @@ fn txn(sequence: u64) -> TxnId {
     TxnId { node: NodeId(2), incarnation: Incarnation(9), sequence, attempt: 3 }
 }
 
-fn prepare(writer: &mut EntryWriter, sequence: u64, key: &str, work: Prepared) {
+fn prepare(writer: &mut EntryWriter, sequence: u64, key: &str, commands: &str) {
     let prepare = Prepare {
         txn: txn(sequence),
         age: Age { time: 1, node: NodeId(2), tie: 3 },
@@ -158,7 +157,7 @@ fn prepare(writer: &mut EntryWriter, sequence: u64, key: &str, work: Prepared) {
         checked: (sequence == 4).then_some(Millis(1_999)),
         synced: false,
         term: None,
-        work,
+        part: TxnPart::from(batch(commands)),
         done_below: 2,
         is_direct: false,
         is_move: false,
@@ -167,22 +166,13 @@ fn prepare(writer: &mut EntryWriter, sequence: u64, key: &str, work: Prepared) {
     writer.prepare(&prepare, &[LockRequest { key: lock_key, access: Access::Write }]);
 }
 
-fn txn_part(commands: &str) -> Prepared {
-    Prepared::Part(TxnPart { batch: batch(commands), ..TxnPart::default() })
-}
-
-fn image(key: &str) -> KeyState {
-    let held = HeldValue { value: ValueBuf::string("image"), expires: Some(Millis(5_000)) };
-    KeyState { table: TableIndex::default(), key: key.into(), held: Some(held), events: Vec::new() }
-}
-
 /// Encodes a log entry with every kind of section.
 fn sections() -> Vec<u8> {
     let mut writer = EntryWriter::new();
     batch("set a 1").iter().for_each(|op| writer.run(&op));
     writer.expire(TableIndex::default(), b"old");
-    prepare(&mut writer, 4, "b", txn_part("append b x\nget b"));
-    prepare(&mut writer, 5, "c", Prepared::KeyStates(vec![image("c")]));
+    prepare(&mut writer, 4, "b", "append b x\nget b");
+    prepare(&mut writer, 5, "c", "set c 1 pxat 5000");
     writer.decide(txn(4), Decision::Commit);
     writer.decide(txn(5), Decision::Abort);
     writer.applied(&[txn(4)], PartitionId(8));
@@ -199,11 +189,11 @@ fn sections() -> Vec<u8> {
 /// Encodes a log entry that leaves unresolved intents and a recorded transaction outcome.
 fn entry_with_open_intents() -> Vec<u8> {
     let mut writer = EntryWriter::new();
-    prepare(&mut writer, 4, "a", txn_part("set a 2"));
+    prepare(&mut writer, 4, "a", "set a 2");
     writer.decide(txn(4), Decision::Commit);
-    prepare(&mut writer, 5, "b", txn_part("incr b\nstrlen b"));
-    prepare(&mut writer, 6, "c", Prepared::KeyStates(vec![image("c")]));
-    prepare(&mut writer, 7, "d", Prepared::Whole(batch("flushdb"), vec![image("d")]));
+    prepare(&mut writer, 5, "b", "incr b\nstrlen b");
+    prepare(&mut writer, 6, "c", "set c 1 pxat 5000");
+    prepare(&mut writer, 7, "d", "flushdb\nset d 1");
     writer.take(Millis(2_000)).to_vec()
 }
 

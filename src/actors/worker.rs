@@ -35,7 +35,7 @@ pub use self::clients::output::OutputBuffer;
 pub use self::clients::{ClientEntry, Signal};
 pub use self::clock::TICK;
 pub use self::monitors::MONITOR_QUEUE;
-pub use self::scripts::{ScriptClient, ScriptTxnResult, Unanswered};
+pub use self::scripts::{ScriptClient, ScriptTxnResult};
 pub use self::setup::{WorkerSetup, settings};
 pub use self::waker::{BlockedWaker, WakeReason};
 
@@ -242,11 +242,8 @@ impl WorkerState {
     }
 
     /// Returns whether a command that began at `begun` may be planned again after a split or merge.
-    /// Each plan waits again for its leaders, so a series of splits could otherwise hide a lost
-    /// partition for ever.
     pub fn may_plan_again(&self, begun: tokio::time::Instant) -> bool {
-        let WaitLimits { leader, locks } = self.wait_limits();
-        begun.elapsed() < leader.max(locks)
+        self.wait_limits().may_plan_again(begun.elapsed())
     }
 
     /// Returns whether a partition's storage class has a log.

@@ -187,7 +187,7 @@ def test_a_script_has_its_callers_rights_wherever_it_runs(protected):
     cluster = protected(ADMIN).start_all()
     assert cluster.root(1).call("ACL SETUSER ann on >pw ~ann:* +@all") == "+OK"
     ann, own = cluster.wire(1, "ann pw"), cluster.keys("ann")
-    # Run on each leader, under locks, and on the thread for long scripts.
+    # Run on each leader, under locks, and as a long script.
     for keys, loops in [*(([key], 1) for key in own), (own, 1), (own, 20_000_000)]:
         script = f"for i = 1, {loops} do end return redis.call('set', ARGV[1], 1)"
         call = f'EVAL "{script}" {len(keys)} {" ".join(keys)}'

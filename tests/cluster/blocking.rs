@@ -1,5 +1,5 @@
-//! Tests of blocked clients whose other key answers `-BUSY`. That takes a long script, which needs
-//! a real thread.
+//! Tests of blocked clients whose other key answers `-BUSY`. That takes a script that exceeds
+//! `lua-time-limit`.
 
 use crate::harness::{Cluster, TIMEOUT, eventually};
 use crate::scripts::hold;

@@ -1,4 +1,4 @@
-//! The TTLs of a long script, which needs a real thread and CPU time.
+//! The TTLs of a long script, measured in real time.
 
 use crate::harness::{Client, Cluster, show};
 

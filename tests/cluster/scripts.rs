@@ -198,10 +198,7 @@ fn an_endless_script_holds_its_own_keys_only_and_is_killed_from_any_node() {
             eval(&mut cluster.connect(1), "return redis.call('set', KEYS[1], 1)", &[&free], &[]),
             "OK"
         );
-        assert_eq!(
-            cluster.connect(1).call("FUNCTION STATS").contains("duration_ms"),
-            kill == "FUNCTION"
-        );
+        assert_eq!(runs_function_on(&cluster, &key), kill == "FUNCTION");
         assert!(other.call(&format!("{wrong} KILL")).starts_with("-NOTBUSY"));
         assert_eq!(other.call(&format!("{kill} KILL")), "OK");
         let reply = caller.next(TIMEOUT).expect("the call finishes");
@@ -272,14 +269,17 @@ fn a_script_that_fails_on_every_guess_gets_its_keys_one_by_one() {
     assert_eq!(client.next(10 * TIMEOUT).as_deref(), Some("8400"));
 }
 
+/// Returns whether some node reports a long function with this key.
+fn runs_function_on(cluster: &Cluster, key: &str) -> bool {
+    (1..=3).any(|node| cluster.connect(node).call("FUNCTION STATS").contains(key))
+}
+
 /// Starts an endless function that locks `key` until `FUNCTION KILL`, and returns its client.
 pub fn hold(cluster: &Cluster, node: u16, key: &str) -> Client {
     let mut holder = cluster.connect(node);
     load_function(&mut holder, ENDLESS);
     holder.send(&["FCALL", "f", "1", key]);
-    let runs =
-        || cluster.connect(node).call("FUNCTION STATS").contains("duration_ms").then_some(());
-    eventually("the function runs", TIMEOUT, runs);
+    eventually("the function runs", TIMEOUT, || runs_function_on(cluster, key).then_some(()));
     holder
 }
 
@@ -401,7 +401,7 @@ fn runaway_scripts_do_not_fail_long_scripts_on_other_keys() {
     let mut client = cluster.connect(1);
     client.call("CONFIG SET lua-time-limit 50");
     let mut runaways = Vec::new();
-    // The last round occupies all general Runners.
+    // The last round takes the last general permit.
     for key in cluster.keys_on(1, "held", 4) {
         let warnings = || cluster.log(1).matches("its keys now return BUSY").count();
         let (mut runaway, before) = (cluster.connect(1), warnings());
@@ -419,14 +419,15 @@ fn runaway_scripts_do_not_fail_long_scripts_on_other_keys() {
 
 /// In arrival order, the script would wait for 200 s.
 #[test]
-fn users_take_turns_at_the_runners() {
+fn users_take_turns_at_long_scripts() {
     let cluster = Cluster::start_in_memory_with("limits: { script_time: 600s }\n");
     let mut client = cluster.connect(1);
     client.pipeline(
         &["CONFIG SET lua-time-limit 2000", "ACL SETUSER good on >pw ~* +@all", "AUTH good pw"]
             .map(String::from),
     );
-    let mut runaways: Vec<_> = (0..200).map(|key| (key.to_string(), cluster.connect(1))).collect();
+    let keys = cluster.keys_on(1, "held", 200).into_iter();
+    let mut runaways: Vec<_> = keys.map(|key| (key, cluster.connect(1))).collect();
     runaways.iter_mut().for_each(|(key, runaway)| runaway.send(&["EVAL", ENDLESS, "1", key]));
     cluster.wait_log(1, &["its keys now return BUSY"]);
     assert_eq!(eval(&mut client, "for _ = 1, 1e6 do end return 1", &["free"], &[]), "1");
@@ -438,9 +439,9 @@ fn kill_spares_scripts_below_the_time_limit_while_another_exceeds_it() {
     let mut client = cluster.connect(1);
     // The second script must stay below this limit until the first `FUNCTION KILL`.
     client.call("CONFIG SET lua-time-limit 4000");
-    let mut overdue = hold(&cluster, 1, "overdue");
+    let mut overdue = hold(&cluster, 1, &cluster.key_on(1, "overdue"));
     cluster.wait_log(1, &["its keys now return BUSY"]);
-    let mut recent = hold(&cluster, 2, "recent");
+    let mut recent = hold(&cluster, 2, &cluster.key_on(2, "recent"));
     assert_eq!(client.call("FUNCTION KILL"), "OK");
     assert!(overdue.next(TIMEOUT).is_some_and(|reply| reply.contains("killed")));
     assert!(cluster.connect(2).call("FUNCTION STATS").contains("duration_ms"));

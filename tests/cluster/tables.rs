@@ -1,4 +1,4 @@
-//! Changes of the tables that need TLS, a login or the threads of long scripts.
+//! Changes of the tables that need TLS, a login or a long script.
 
 use crate::harness::{Client, Cluster, StopOnDrop, TIMEOUT, dial, eventually, run};
 use crate::membership::yaml_of;

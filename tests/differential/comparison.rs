@@ -173,7 +173,7 @@ pub fn same_exec(queued: &[Vec<Vec<u8>>], ours: &[u8], theirs: &[u8]) -> bool {
     };
     let (Some(ours), Some(theirs)) = (elements(ours), elements(theirs)) else { return false };
     let mut pairs = queued.iter().zip(ours.iter().zip(&theirs));
-    pairs.all(|(request, (our, their))| same(differences::in_exec(request, queued), our, their))
+    pairs.all(|(request, (our, their))| same(differences::in_exec(request), our, their))
 }
 
 /// Returns a collection's elements as sorted strings, grouped in twos if `pairs` is set.

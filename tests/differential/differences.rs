@@ -166,61 +166,15 @@ pub const DIFFERENCES: &[Difference] = &[
 
 /// Differences that apply only to commands queued in a transaction.
 const IN_EXEC: &[Difference] = &[
-    row(&["keys"], Compare::Nothing, LATER),
-    row(&["randomkey"], Compare::Nothing, LATER),
-    row(&["scan"], Compare::Nothing, LATER),
+    row(&["keys"], Compare::Nothing, UNORDERED),
+    row(&["randomkey"], Compare::Nothing, UNORDERED),
+    row(&["scan"], Compare::Nothing, UNORDERED),
 ];
 
-/// The reason for table scans in a transaction: they take no locks, so they run after the commit.
-const LATER: &str = "table scans run after the transaction commits";
+const UNORDERED: &str = "the order of the keys differs, and nested replies are not sorted";
 
-/// Commands that need all of their keys at once. If the keys span partitions, the whole transaction
-/// is evaluated on the node where it started, and `DBSIZE` is computed at commit time.
-const NEEDS_ALL_KEYS: &[&str] = &[
-    "rename",
-    "renamenx",
-    "copy",
-    "msetnx",
-    "msetex",
-    "bitop",
-    "lcs",
-    "sort",
-    "swapdb",
-    "lmove",
-    "rpoplpush",
-    "blmove",
-    "brpoplpush",
-    "lmpop",
-    "blmpop",
-    "blpop",
-    "brpop",
-    "smove",
-    "sinterstore",
-    "sunionstore",
-    "sdiffstore",
-    "zmpop",
-    "bzmpop",
-    "bzpopmin",
-    "bzpopmax",
-    "zrangestore",
-    "zunionstore",
-    "zinterstore",
-    "zdiffstore",
-    "geosearchstore",
-    "georadius",
-    "georadiusbymember",
-    "pfcount",
-    "pfmerge",
-];
-
-/// Returns the comparison for `request` inside a transaction that consists of `queued`.
-pub fn in_exec(request: &[Vec<u8>], queued: &[Vec<Vec<u8>>]) -> Option<Compare> {
-    let is = |request: &[Vec<u8>], name: &str| request[0].eq_ignore_ascii_case(name.as_bytes());
-    let needs_all_keys =
-        |request: &Vec<Vec<u8>>| NEEDS_ALL_KEYS.iter().any(|name| is(request, name));
-    if is(request, "dbsize") && queued.iter().any(needs_all_keys) {
-        return Some(Compare::Shape);
-    }
+/// Returns the comparison for `request` inside a transaction.
+pub fn in_exec(request: &[Vec<u8>]) -> Option<Compare> {
     find(IN_EXEC, request).or_else(|| of(request))
 }
 

@@ -15,7 +15,7 @@ fn suits_script(request: &Request) -> bool {
     let Some(spec) = spec::lookup(&request[0]) else { return false };
     // `DUMP` payloads differ between the sides. Inside a script, Redis sorts sets even with
     // `BY NOSORT`.
-    let is_own = matches!(spec.name, "dump" | "restore" | "swapdb" | "sort" | "sort_ro");
+    let is_own = matches!(spec.name, "dump" | "restore" | "sort" | "sort_ro");
     let is_on_data = spec.data().is_some() && spec.name != "watch" || spec.name == "xgroup";
     is_on_data
         && matches!(differences::of(request), None | Some(differences::Compare::SignOfZero))
@@ -60,8 +60,6 @@ fn script_of(requests: &[Request], rng: &mut SeededRng) -> Request {
 /// Wraps most commands of a round in scripts. The remaining commands observe the scripts' effects.
 fn scripted(mut round: Vec<Step>, rng: &mut SeededRng) -> Vec<Step> {
     for step in round.iter_mut().filter(|step| !step.may_block) {
-        // `SWAPDB` cannot share a transaction with a script.
-        step.requests.retain(|request| !request[0].eq_ignore_ascii_case(b"swapdb"));
         let requests = std::mem::take(&mut step.requests);
         let mut rest = &requests[..];
         while let Some(first) = rest.first() {

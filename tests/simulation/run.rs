@@ -148,7 +148,7 @@ pub fn simulation(timing: &Timing, rng: &mut Rng) -> turmoil::Sim<'static> {
     }));
     // SAFETY: the call only reads its argument.
     unsafe { libc::setrlimit(libc::RLIMIT_CPU, &CPU_LIMIT) };
-    // The threads for long scripts need a System, although no simulated client uses them.
+    // The Exporter's thread needs a System, although no simulated client uses it.
     std::mem::forget(actix_rt::System::new());
     network::with(|network| network.buffer_bytes = timing.socket_bytes);
     turmoil::Builder::new()

@@ -18,7 +18,7 @@ use quorate_commands::spec::effects::{LOAD, landmarks};
 use quorate_partition::record::{Entry, EntryWriter, Section};
 use quorate_partition::replica::Replica;
 use quorate_partition::tail::LogPosition;
-use quorate_txn::protocol::{Decision, Prepared};
+use quorate_txn::protocol::Decision;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -102,13 +102,6 @@ impl LandmarkFinder {
                     let is_sole = part.head.voters == 1 && part.participants().count() == 1;
                     (find(part.ops.decode(layout).ok()?), (!is_sole).then_some(part.head.txn))
                 }
-                Section::Prepare(prepare, _) => match &prepare.work {
-                    Prepared::Whole(ops, _) => (
-                        find(ops.as_batch_ref()),
-                        (!prepare.is_single_partition()).then_some(prepare.txn),
-                    ),
-                    _ => continue,
-                },
                 Section::CommitMarkers(markers) => {
                     markers.iter().for_each(|(txn, decision)| self.decide(txn, decision));
                     continue;

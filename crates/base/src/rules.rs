@@ -203,6 +203,8 @@ SealedPartitionsKeepOutcomes,
     LongScriptsLockTheirKeys,
     /// A request for a whole partition, such as a flush or a seal, waits for the long scripts.
     PartitionLocksWaitForLongScripts,
+    /// While such a request waits for a long script, the partition's other keys stay available.
+    PartitionLocksWaitApart,
     /// The keys of a long script neither expire nor are evicted.
     LongScriptsKeepTheirKeys,
     /// A long script runs again if one of its keys has expired before it locked the last one.

@@ -10,7 +10,6 @@ use crate::refusal::Refusal;
 use crate::{Batch, Op, OpCode, OpHead, Replies};
 use quorate_base::ids::{Millis, TableIndex};
 use quorate_base::rules::{Rule, enabled};
-use quorate_store::key_state::KeyState;
 use quorate_store::tables::{Access, Tables};
 use quorate_store::waiters::WaitTarget;
 
@@ -49,8 +48,6 @@ impl Default for Quorum {
 pub enum CommittedWrite<'a> {
     /// An operation has run.
     Run(Op<'a>),
-    /// A key has been replaced.
-    Install(&'a KeyState),
     /// A key or some of its fields have been removed, if they had expired.
     Expire(TableIndex, &'a [u8]),
     /// A key has been evicted. If the flag is set, it stays unless it has an expiry.
@@ -250,11 +247,6 @@ pub trait Transactional {
     /// transaction must run at the same timestamp.
     fn uses_clock(_: &Op<'_>) -> bool {
         false
-    }
-
-    /// Returns the two tables whose contents the operation exchanges, if it does so.
-    fn swapped_tables(_: &Op<'_>) -> Option<[TableIndex; 2]> {
-        None
     }
 
     /// Returns whether a reply reports that its operation was not executed. In an all-or-nothing

@@ -53,6 +53,13 @@ impl WaitLimits {
     /// Waits for locks are not shortened. Slow disks and contention also cause such waits, and
     /// attempts that time out for these reasons would only add to the load.
     pub const BLOCKING: WaitLimits = WaitLimits { leader: SHORT_WAIT, locks: Duration::MAX };
+
+    /// Returns whether a request that has taken `elapsed` so far may be planned again after a split
+    /// or merge. Each plan waits again for its leaders, so a series of splits could otherwise hide a
+    /// lost partition for ever.
+    pub fn may_plan_again(self, elapsed: Duration) -> bool {
+        elapsed < self.leader.max(self.locks)
+    }
 }
 
 /// The time that one command has spent on refused attempts.

@@ -4,9 +4,9 @@
 //! A script's run can be abandoned at any point. It therefore writes to copies, unless the source
 //! can undo its writes.
 
-use crate::Op;
 use crate::refusal::Refusal;
-use quorate_base::ids::{Millis, PartitionId, TableIndex};
+use crate::{Batch, Op, OpHead};
+use quorate_base::ids::{Millis, PartitionId, TABLES, TableIndex};
 use quorate_store::key_state::HeldValue;
 use quorate_store::tables::{KeyRef, Tables};
 use quorate_store::value::ValueType;
@@ -91,5 +91,93 @@ pub trait KeySource {
     /// or only for those in `among`. [`KeySource::read_table`] does not reflect them.
     fn changes(&self, _: TableIndex, _among: Option<&[KeyRef<'_>]>) -> TableChanges {
         TableChanges::default()
+    }
+}
+
+/// The combined effect of uncommitted `SWAPDB`s: for each table, the one that has its keys in the
+/// partitions.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Swaps([TableIndex; TABLES]);
+
+impl Default for Swaps {
+    fn default() -> Swaps {
+        let mut tables = TableIndex::all();
+        Swaps(std::array::from_fn(|_| tables.next().unwrap_or_default()))
+    }
+}
+
+impl Swaps {
+    /// Returns whether every table has its own keys.
+    #[inline]
+    pub fn is_empty(&self) -> bool {
+        self.0.iter().enumerate().all(|(at, table)| table.index() == at)
+    }
+
+    /// Adds a swap of two tables.
+    pub fn swap(&mut self, one: TableIndex, other: TableIndex) {
+        self.0.swap(one.index(), other.index());
+    }
+
+    /// Adds swaps that were made after these.
+    pub fn extend(&mut self, later: &Swaps) {
+        self.0 = later.0.map(|table| self.table(table));
+    }
+
+    /// Returns the table that had the keys of `table` before the swaps.
+    pub fn table(&self, table: TableIndex) -> TableIndex {
+        self.0.get(table.index()).copied().unwrap_or(table)
+    }
+
+    /// Returns a key as it was named before the swaps.
+    pub fn key<'a>(&self, key: KeyRef<'a>) -> KeyRef<'a> {
+        KeyRef { table: self.table(key.table), ..key }
+    }
+}
+
+/// A source as a program sees it after some `SWAPDB`s. All commands on it run on copies.
+pub struct SwappedSource<'a>(pub &'a mut dyn KeySource, pub Swaps);
+
+impl KeySource for SwappedSource<'_> {
+    fn open(&mut self, partition: PartitionId, key: KeyRef<'_>) -> Option<Millis> {
+        self.0.open(partition, self.1.key(key))
+    }
+
+    fn snapshot(&mut self, partition: PartitionId, key: KeyRef<'_>) -> Option<HeldValue> {
+        self.0.snapshot(partition, self.1.key(key))
+    }
+
+    fn is_held(&self, partition: PartitionId) -> bool {
+        self.0.is_held(partition)
+    }
+
+    fn memory_refusal(&self, table: TableIndex) -> Option<Refusal> {
+        self.0.memory_refusal(table)
+    }
+
+    fn is_speculative(&self) -> bool {
+        self.0.is_speculative()
+    }
+
+    fn open_whole(&mut self, partition: PartitionId) -> Option<Millis> {
+        self.0.open_whole(partition)
+    }
+
+    fn read_table(&mut self, op: &Op<'_>) -> Option<&[u8]> {
+        let mut read = Batch::new();
+        read.push(OpHead { table: self.1.table(op.head.table), ..op.head }, op.args.iter());
+        self.0.read_table(&read.op(0))
+    }
+
+    fn scan_count_min(&self) -> i64 {
+        self.0.scan_count_min()
+    }
+
+    fn expect(&mut self, keys: &mut dyn Iterator<Item = (PartitionId, KeyRef<'_>)>) {
+        self.0.expect(&mut keys.map(|(partition, key)| (partition, self.1.key(key))));
+    }
+
+    fn changes(&self, table: TableIndex, among: Option<&[KeyRef<'_>]>) -> TableChanges {
+        let among = among.map(|keys| Vec::from_iter(keys.iter().map(|key| self.1.key(*key))));
+        self.0.changes(self.1.table(table), among.as_deref())
     }
 }

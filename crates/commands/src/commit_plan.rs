@@ -4,16 +4,13 @@
 //!   queue order. If all commands can, the transaction commits in one round.
 //!
 //! - If a command cannot be split by partition, such as a `RENAME` across two, the whole
-//!   transaction runs as a read-modify-write. Its keys are locked and read, and the coordinator
-//!   evaluates the commands in order. Whole-database commands such as `FLUSHALL` and `SWAPDB` then
-//!   run on the coordinator for the transaction's keys, and in the partitions for all other keys.
+//!   transaction [gathers](crate::gather) its keys, and all commands run on the Coordinator's node.
 //!
 //! A command that fails puts an error at its position. The other commands still commit, unless a
 //! `CLUSTER CHECKPOINT` makes the transaction all-or-nothing. The partitions check the watched keys
 //! once all locks are held.
 
-use super::argv::{Argv, table_index};
-use super::codes;
+use super::argv::Argv;
 use super::command::{Data, Merge, Spec};
 use super::error::{CommandError, CommandResult};
 use super::eventual;
@@ -21,14 +18,14 @@ use super::plan::{Plan, plan};
 use super::routing::{ReplyLayout, ReplyPiece, RoutingContext};
 use super::spec::Redis;
 use super::transaction::{discarded, is_all_or_nothing};
-use quorate_base::ids::{PartitionId, TableIndex};
+use quorate_base::ids::PartitionId;
 use quorate_batch::Batch;
-use quorate_batch::machine::{Scope, StateMachine};
+use quorate_batch::machine::StateMachine;
 use quorate_cluster::slots::SlotMap;
 use quorate_store::tables::Access;
 use quorate_txn::lock_requests::merge;
 use quorate_txn::protocol::{LockKey, LockRequest, Mode, ReadKind, TxnPart, TxnRequest, Watched};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 /// The source of each command's reply: the replies of the partitions, or an error from planning. The
 /// flag selects RESP3.
@@ -45,11 +42,6 @@ pub struct CommitPlan {
     writes: bool,
     gathers: bool,
     is_all_or_nothing: bool,
-    /// A copy of the operations on whole partitions, which the partitions run even in a
-    /// read-modify-write.
-    whole: BTreeMap<PartitionId, Batch>,
-    /// The tables of the `SWAPDB` commands.
-    swapped: BTreeSet<TableIndex>,
 }
 
 impl CommitPlan {
@@ -77,12 +69,6 @@ impl CommitPlan {
             _ => {}
         }
         self.writes |= spec.access() == Access::Write;
-        if spec.scope() == Scope::Partition {
-            self.add_whole_partition_op(&planned, argv);
-        }
-        if data.code == codes::SWAPDB {
-            self.swapped.extend(argv.from(1).filter_map(|arg| table_index(arg).ok()));
-        }
         self.unsplit.push(place.head_of(spec, data, argv), argv.from(1));
         Ok(match planned {
             Plan::One(head) => {
@@ -104,22 +90,6 @@ impl CommitPlan {
             Plan::FanOut { batches, layout } => self.add_batches(batches.into_iter(), layout),
             _ => unreachable!("only a command that reads a whole table is planned as a scan"),
         })
-    }
-
-    /// Copies the operations of a whole-partition command, such as `FLUSHDB`, into `whole`.
-    fn add_whole_partition_op(&mut self, planned: &Plan, argv: Argv<'_>) {
-        match planned {
-            Plan::One(head) => {
-                self.whole.entry(head.partition).or_default().push(*head, argv.from(1));
-            }
-            Plan::MultiPartition { work, .. } => {
-                for (id, part) in &work.parts {
-                    let batch = self.whole.entry(*id).or_default();
-                    part.batch.iter().for_each(|op| batch.push_op(&op));
-                }
-            }
-            _ => {}
-        }
     }
 
     /// Appends one command's batches to the parts, and returns the new layout of its reply.
@@ -182,10 +152,9 @@ impl CommitPlan {
         Ok((work, self.layouts))
     }
 
-    /// Returns each partition's lock requests and whole-partition operations for a
-    /// read-modify-write.
+    /// Returns each partition's lock requests for a read-modify-write.
     fn gathered(
-        &mut self,
+        &self,
         watched: &[(PartitionId, Watched)],
         slot_map: &SlotMap,
     ) -> BTreeMap<PartitionId, TxnPart> {
@@ -201,40 +170,12 @@ impl CommitPlan {
             let key = LockKey::Key(watched.table, watched.key.clone());
             locks.entry(*id).or_default().push(LockRequest { key, access: Access::Read });
         }
-        let mut parts: BTreeMap<PartitionId, TxnPart> = BTreeMap::new();
-        for (id, locks) in locks {
-            let locks =
-                locks.into_iter().flat_map(|one| in_swapped_tables(one, &self.swapped, slot_map));
-            parts.insert(id, TxnPart { locks: merge(locks.collect()), ..TxnPart::default() });
-        }
-        for (id, batch) in std::mem::take(&mut self.whole) {
-            parts.entry(id).or_default().batch = batch;
-        }
-        parts
+        let part = |locks| TxnPart { locks: merge(locks), ..TxnPart::default() };
+        locks.into_iter().map(|(id, locks)| (id, part(locks))).collect()
     }
 }
 
 /// Returns the layout of a reply that one operation gives in full.
 fn whole_reply(part: u32, op: u32) -> ReplyLayout {
     ReplyLayout { merge: Merge::Status, pieces: vec![ReplyPiece { part, op }] }
-}
-
-/// Returns the lock requests that a key needs in a transaction that swaps tables. If its table is
-/// one of them, its name may refer to the key of any other.
-fn in_swapped_tables(
-    request: LockRequest,
-    swapped: &BTreeSet<TableIndex>,
-    slot_map: &SlotMap,
-) -> Vec<LockRequest> {
-    match &request.key {
-        LockKey::Key(own, key) if swapped.contains(own) => swapped
-            .iter()
-            .filter(|table| slot_map.share_partitions(*own, **table))
-            .map(|table| LockRequest {
-                key: LockKey::Key(*table, key.clone()),
-                access: Access::Write,
-            })
-            .collect(),
-        _ => vec![request],
-    }
 }

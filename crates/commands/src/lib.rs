@@ -46,8 +46,8 @@
 //! | Layer | Area | Modules |
 //! | --- | --- | --- |
 //! | Planning | One command | `resolve`, [`gate`], `request_plan`, [`plan`], `routing`, [`scan`], [`cluster_mode`], [`session`], [`sentinel`] |
-//! | | Transactions and scripts | [`transaction`], [`commit_plan`], [`workspace`], [`ttl`], [`tracking`] |
-//! | | Blocked clients | [`blocked`], `blocking_plan` |
+//! | | Transactions and scripts | [`transaction`], [`commit_plan`], [`gather`], [`workspace`], [`ttl`], [`tracking`] |
+//! | | Blocked clients | [`blocked`], [`pop_run`], `blocking_plan` |
 //! | Dispatch | The command table and the state machine | [`spec`], [`effects`] |
 //! | Handlers | Data types | `strings`, `bits`, `lcs`, `hashes`, `lists`, `sets`, `sorted_sets`, `streams`, `geo`, `hyperloglog` |
 //! | | Keys of any type | `keys`, `rename`, `sort`, `iteration`, [`object`], [`dump`], [`migrate`], `events` |
@@ -90,6 +90,7 @@ pub mod eventual;
 pub mod fence;
 mod float;
 pub mod gate;
+pub mod gather;
 mod geo;
 mod hashes;
 pub mod histogram;
@@ -137,6 +138,8 @@ pub mod unsupported;
 mod waits;
 mod watch;
 pub mod workspace;
+
+pub use self::rename::swapped_tables;
 
 pub use blocking_plan::blocking_timeout_ms;
 pub use call::{Call, DataFn};

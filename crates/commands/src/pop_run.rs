@@ -67,11 +67,10 @@ impl PopRun {
     }
 }
 
-/// Returns the replies of the first pops of a run, as far as they are final. The other pops have had
-/// no effect.
+/// Returns the replies up to the first pop that has found no element or has failed. That pop and the
+/// later ones have had no effect, and are retried as ordinary blocking calls.
 ///
-/// All pops of a run are in one log entry, so none takes effect after one that has not. An error is
-/// final only if the outcome is unknown: a pop that blocks deals with the others.
+/// `-UNKNOWN` is returned as a reply, because that pop may have taken an element.
 pub fn final_replies(replies: &Replies) -> impl Iterator<Item = &[u8]> {
     (1..replies.len()).map_while(|index| match replies.result(index) {
         OpResult::Answered(reply) if !ends_run(reply) || reply.starts_with(b"-UNKNOWN") => {

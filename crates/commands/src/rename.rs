@@ -152,6 +152,12 @@ fn move_to(call: &mut Call<'_>) -> CommandResult {
     Ok(())
 }
 
+/// Returns the two tables whose contents an operation exchanges, if it is a valid `SWAPDB`.
+pub fn swapped_tables(op: &quorate_batch::Op<'_>) -> Option<[quorate_base::ids::TableIndex; 2]> {
+    let table = |at| table_index(op.args.get(at)).ok();
+    (op.head.code == codes::SWAPDB).then(|| Some([table(0)?, table(1)?]))?
+}
+
 fn swapdb(call: &mut Call<'_>) -> CommandResult {
     let tables = [0, 1].map(|index| table_index(call.args.get(index)));
     // Check that both arguments are integers before checking that either is in range.

@@ -8,6 +8,7 @@ mod encodings;
 use super::argv::ArgvBuf;
 use super::client::{Client, SessionAction};
 use super::commit_plan::CommitPlan;
+use super::gather::Gather;
 use super::node_query::{NodeQuery, WorkerRequest, WorkerResponse};
 use super::plan::{Plan, ReplyLayout, RoutingContext, plan, route_one};
 use super::reply::Reply;
@@ -19,7 +20,8 @@ use quorate_batch::machine::{Answered, Costs, StateMachine, Transactional};
 use quorate_batch::{Batch, Op, OpHead, Replies};
 use quorate_cluster::slots::SlotMap;
 use quorate_store::tables::{Access, KeyHasher, Keyspace, Savepoint, Tables, ValueBuf};
-use quorate_txn::protocol::{LockKey, Mode, ReadKind, TxnRequest};
+use quorate_txn::coordinator::{Evaluate, LockedRead, NextStep};
+use quorate_txn::protocol::{LockKey, Mode, ReadKind, TxnPart, TxnRequest};
 use std::collections::BTreeMap;
 use std::error::Error;
 use std::fmt::Write;
@@ -177,43 +179,44 @@ impl Cluster {
             return layout.merge(&replies, reply);
         }
         write!(route, " script {}", show(&work.coordinator_ops)).unwrap();
-        let access = Redis::access(work.coordinator_ops.head(0).code);
-        let mut claimed = Vec::new();
-        for (partition, part) in &work.parts {
-            for lock_request in &part.locks {
-                let LockKey::Key(table, key) = &lock_request.key else { continue };
-                claimed.push((*partition, *table, key.clone()));
-            }
-        }
+        let (gather, mut parts) =
+            (Gather { slot_map: self.slot_map.clone(), hasher: self.hasher }, work.parts.clone());
         let replies = loop {
-            let mut scratch = Tables::new(self.hasher);
-            scratch.begin(self.now, access);
-            for (partition, table, key) in &claimed {
-                let tables = &mut self.partitions[partition.index()];
-                tables.begin(self.now, access);
-                scratch.install(tables.key_state(*table, key));
-            }
-            scratch.observers.take_missed();
-            let mut replies = Replies::default();
-            Redis::run(&work.coordinator_ops.op(0), &mut scratch, self.now, &mut replies.bytes);
-            replies.end();
-            let mut missed = scratch.observers.take_missed();
-            for (_, table, key) in &claimed {
-                missed.remove(&(*table, key.clone()));
-            }
-            if missed.is_empty() {
-                for (partition, table, key) in &claimed {
-                    self.partitions[partition.index()].install(scratch.key_state(*table, key));
+            let reads = parts.iter().map(|(id, part)| self.read_locked(*id, part)).collect();
+            match gather.evaluate(&work.coordinator_ops, reads) {
+                NextStep::Extend(more) => {
+                    let count: usize = more.values().map(|part| part.locks.len()).sum();
+                    write!(route, " and {count} keys").unwrap();
+                    parts.extend(more);
                 }
-                break replies;
+                NextStep::Commit(writes, replies) => {
+                    writes.iter().for_each(|(id, effects)| drop(self.run(*id, effects)));
+                    break replies;
+                }
+                step => panic!("{step:?}"),
             }
-            write!(route, " and {} keys", missed.len()).unwrap();
-            let place = |(table, key): (_, Vec<u8>)| {
-                (self.slot_map.partition_of_key(table, &key), table, key)
-            };
-            claimed.extend(missed.into_iter().map(place));
         };
         layout.merge(&[replies], reply);
+    }
+
+    /// Returns a partition's response to the lock requests of a command that gathers its keys.
+    fn read_locked(&mut self, partition: PartitionId, part: &TxnPart) -> LockedRead {
+        let tables = &mut self.partitions[partition.index()];
+        tables.begin(self.now, Access::Read);
+        let snapshots = part.locks.iter().map(|lock_request| match &lock_request.key {
+            LockKey::Key(table, key) => tables.key_state(*table, key),
+            LockKey::Whole => panic!("commands claim keys"),
+        });
+        LockedRead {
+            partition,
+            is_whole: false,
+            timestamp: self.now,
+            received_at: 0,
+            is_consistent: true,
+            is_held: false,
+            snapshots: snapshots.collect(),
+            replies: Replies::default(),
+        }
     }
 
     /// Runs the second step of a two-step command from the query results, and returns the reply.

@@ -357,14 +357,8 @@ impl Queue {
         place: &RoutingContext<'_>,
         mut visit: impl FnMut(Queued, &'static Spec, ArgvBuf, &RoutingContext<'_>),
     ) -> CommandResult {
-        let data = || self.commands.iter().filter_map(|(spec, _)| Some((spec, spec.data()?.code)));
-        let is_all_or_nothing = data().any(|(_, code)| is_all_or_nothing(code));
-        // A table read sees the earlier commands only in a workspace, which cannot run `SWAPDB`.
-        let reads_in_order = !is_all_or_nothing
-            && (self.calls_scripts()
-                || data().all(|(spec, code)| {
-                    spec.scope() != Scope::Partition || workspace::supports_whole(code)
-                }));
+        let mut data = self.commands.iter().filter_map(|(spec, _)| spec.data());
+        let is_all_or_nothing = data.any(|data| is_all_or_nothing(data.code));
         let mut client = Cow::Borrowed(client);
         for (spec, args) in self.commands {
             let place = RoutingContext { table: client.table, resp3: client.resp3, ..*place };
@@ -383,7 +377,7 @@ impl Queue {
                     }))
                 }
                 Some(_) if spec.scope() != Scope::PartitionRead => Queued::Data,
-                Some(data) if reads_in_order && workspace::supports_whole(data.code) => {
+                Some(data) if !is_all_or_nothing && workspace::supports_whole(data.code) => {
                     Queued::Data
                 }
                 Some(_) => Queued::Later,

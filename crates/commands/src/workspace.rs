@@ -1,8 +1,12 @@
-//! The workspace in which a script's commands run, on private copies of keys from any partition.
+//! The workspace in which a program's commands run, on private copies of keys from any partition.
+//! Scripts use it, and so do the commands that [gather](crate::gather) their keys.
 //!
 //! A key is copied into a private store ([`Overlay`]) no later than its first write. Writes are
 //! recorded as [`effects`], operations that their partitions apply at commit. Nothing outside the
 //! workspace changes, so an aborted run has no side effects.
+//!
+//! An effect is usually the command itself. If one partition cannot replay the command, the final
+//! states of the changed keys are logged instead: see `states`.
 //!
 //! The leader of a replicated partition can undo writes, so a script that uses only that partition
 //! can run there without copies: see `direct`.
@@ -10,6 +14,7 @@
 mod direct;
 mod replay;
 mod several;
+mod states;
 mod whole;
 
 pub use self::replay::{REPLAY_MAX, REPLAY_SHORT, ReplayTime};
@@ -24,14 +29,13 @@ use super::ttl::ScriptTtls;
 use super::{codes, with_block_size};
 use quorate_base::ids::{Millis, PartitionId, TABLES, TableIndex};
 use quorate_base::meter;
-use quorate_batch::machine::{Costs, Scope, StateMachine, Transactional};
-use quorate_store::tables::TableSizes;
-
-use quorate_batch::source::KeySource;
+use quorate_batch::machine::{Costs, Scope, StateMachine, Transactional, value_bytes};
+use quorate_batch::source::{KeySource, SwappedSource, Swaps};
 use quorate_batch::{Batch, Op, OpCode};
 use quorate_store::collection::Thresholds;
 use quorate_store::key_state::HeldValue;
-use quorate_store::tables::{Access, KeyHasher, KeyRef, Overlay};
+use quorate_store::tables::{Access, KeyHasher, KeyRef, Overlay, TableSizes};
+use std::collections::BTreeMap;
 
 /// The capacity of the buffers, in bytes, above which a workspace is reallocated when it is
 /// cleared.
@@ -43,8 +47,8 @@ const EVENTUAL: CommandError = CommandError::new(
 
 /// Returns whether a workspace can run this command on a whole table.
 pub(crate) fn supports_whole(code: OpCode) -> bool {
-    use codes::{DBSIZE, FLUSHALL, FLUSHDB, KEYS, RANDOMKEY, SCAN};
-    matches!(code, DBSIZE | FLUSHALL | FLUSHDB | KEYS | RANDOMKEY | SCAN)
+    use codes::{DBSIZE, FLUSHALL, FLUSHDB, KEYS, RANDOMKEY, SCAN, SWAPDB};
+    matches!(code, DBSIZE | FLUSHALL | FLUSHDB | KEYS | RANDOMKEY | SCAN | SWAPDB)
 }
 
 /// The reason why a script run must abort.
@@ -65,8 +69,10 @@ pub struct Workspace {
     /// A buffer for the current command.
     command: Batch,
     effects: Batch,
-    /// The original effects, after `condense` has replaced them with the final states of their
-    /// keys. They are kept so that `record_ttls` can still read their TTLs.
+    /// The copies whose final states will be logged, each with its keyspace events so far.
+    unlogged: BTreeMap<usize, Vec<u8>>,
+    /// The effects that final states have replaced. They are kept so that `record_ttls` can still
+    /// read their TTLs.
     replaced: Batch,
     /// The changed keys, if recording is enabled. A key appears once for every command that changed
     /// it.
@@ -78,6 +84,7 @@ pub struct Workspace {
     /// a `MULTI` share a workspace.
     adds_data: bool,
     emptied: [bool; TABLES],
+    swaps: Option<Swaps>,
     replay: ReplayTime,
     /// The limit on the size of the effects, in bytes.
     bytes_max: usize,
@@ -95,11 +102,13 @@ impl Workspace {
             overlay: Overlay::new(hasher),
             command: Batch::new(),
             effects: Batch::new(),
+            unlogged: BTreeMap::new(),
             replaced: Batch::new(),
             changed: None,
             kind: None,
             adds_data: false,
             emptied: [false; TABLES],
+            swaps: None,
             replay: ReplayTime::default(),
             bytes_max,
             rng_state: 0,
@@ -128,6 +137,11 @@ impl Workspace {
         self.kind = ignores_memory.then_some(codes::EFFECT);
     }
 
+    /// Makes the memory limit apply to the whole run, even if its first write adds no data.
+    pub(crate) fn expect_growth(&mut self) {
+        self.kind = Some(codes::GROWING_EFFECT);
+    }
+
     /// Starts recording the keys that this run changes, for `changes_made`.
     pub fn record_changes(&mut self) {
         self.changed = Some(Vec::new());
@@ -141,8 +155,8 @@ impl Workspace {
         self.changed.as_deref().unwrap_or_default()
     }
 
-    /// Runs a script's data command, appends its reply, and records any write as an effect. The
-    /// caller must have checked the arity.
+    /// Runs a data command, appends its reply, and records any write as an effect. The caller must
+    /// have checked the arity, and must call [`Workspace::finish`] after the run's last command.
     ///
     /// # Errors
     /// Returns the reason if the run must abort. A command that merely fails returns `Ok` with an
@@ -155,6 +169,14 @@ impl Workspace {
         source: &mut dyn KeySource,
         reply: &mut Vec<u8>,
     ) -> Result<(), AbortReason> {
+        let mut swapped;
+        let source = match self.swaps {
+            None => source,
+            Some(swaps) => {
+                swapped = SwappedSource(source, swaps);
+                &mut swapped
+            }
+        };
         let mut refuse = |error: CommandError| {
             Reply::new(reply, false).error(&error);
             Ok(())
@@ -225,6 +247,10 @@ impl Workspace {
         }
         let first_new = self.overlay.copies().end;
         let at = self.copy(op.head.partition, key, access, source)?;
+        if access == Access::Write && self.unlogged.contains_key(&at) {
+            self.run_unlogged(spec, op, &[at], reply);
+            return Ok(());
+        }
         let timestamp = self.overlay.timestamp(at);
         let may_have_changed = self.run(spec, op, timestamp, reply);
         self.overlay.forget_absent(first_new);
@@ -291,9 +317,8 @@ impl Workspace {
                 if count == 0 {
                     self.overlay.tables.expiry.set_held(source.is_held(partition));
                 }
-                let is_emptied = self.emptied[key.table.index()];
+                let is_emptied = self.emptied.get(key.table.index()) == Some(&true);
                 let held = if is_emptied { None } else { source.snapshot(partition, key) };
-
                 self.overlay.insert(key, timestamp, held)
             }
         };
@@ -325,7 +350,7 @@ impl Workspace {
     pub fn postpone_ttls(&mut self, ms: u64, partition: PartitionId, source: &mut dyn KeySource) {
         let mut ttls = ScriptTtls::default();
         self.record_ttls(&mut ttls);
-        if !ttls.are_shortened_by(ms) {
+        if !ttls.are_shortened_by(ms) || self.swaps.is_some() {
             return;
         }
         self.overlay.take_written(|key, held| {
@@ -340,6 +365,11 @@ impl Workspace {
         self.overlay.growth()
     }
 
+    /// Estimates the bytes that an operation has processed besides its arguments and its reply.
+    pub(crate) fn cost(&self, op: &Op<'_>) -> usize {
+        Redis::cost(op, &mut || value_bytes::<Redis>(&self.overlay.tables, op))
+    }
+
     /// Returns whether the run may have added much more data than it has allocated, as `COPY` does.
     pub fn is_heavy(&self) -> bool {
         self.is_heavy
@@ -350,15 +380,23 @@ impl Workspace {
         self.adds_data
     }
 
-    /// Returns the tables that the run has flushed.
+    /// Returns the run's swaps of tables.
+    pub fn swaps(&self) -> Swaps {
+        self.swaps.unwrap_or_default()
+    }
+
+    /// Returns the tables that the run has flushed, by their numbers in the key source.
     pub fn emptied(&self) -> impl Iterator<Item = TableIndex> {
-        TableIndex::all().filter(|table| self.emptied[table.index()])
+        let emptied = TableIndex::all().filter(|table| self.emptied[table.index()]);
+        emptied.map(|table| self.swaps().table(table))
     }
 
     /// Moves the value of each key that the run may have written out of the workspace and passes it
-    /// to `take`. The caller keeps the values so that later scripts see these uncommitted writes.
-    pub fn take_written(&mut self, take: impl FnMut(KeyRef<'_>, Option<HeldValue>)) {
-        self.overlay.take_written(take);
+    /// to `take`, under its name in the key source. The caller keeps the values so that later
+    /// scripts see these uncommitted writes.
+    pub fn take_written(&mut self, mut take: impl FnMut(KeyRef<'_>, Option<HeldValue>)) {
+        let swaps = self.swaps();
+        self.overlay.take_written(|key, held| take(swaps.key(key), held));
     }
 
     /// Drops the key copies, but keeps the effects. The copies share blocks with the stored values,
@@ -370,7 +408,9 @@ impl Workspace {
     /// Resets the workspace for the next run.
     pub fn clear(&mut self) {
         let buffers = self.effects.capacity() + self.command.capacity();
-        if buffers > RETAINED_BYTES_MAX || !self.replaced.is_empty() {
+        let is_unusual =
+            !self.replaced.is_empty() || !self.unlogged.is_empty() || self.swaps.is_some();
+        if buffers > RETAINED_BYTES_MAX || is_unusual {
             return *self = self.fork();
         }
         self.drop_copies();

@@ -22,14 +22,13 @@ use quorate_batch::machine::{Scope, StateMachine};
 use quorate_batch::refusal::Refusal;
 use quorate_batch::{Batch, Op, OpHead, OpResult, Replies};
 use quorate_commands::Redis;
-use quorate_store::key_state::{HeldValue, KeyState};
+use quorate_store::key_state::KeyState;
 use quorate_store::tables::{Access, KeyHasher};
-use quorate_store::value::ValueBuf;
 use quorate_testkit::golden::{Args, run_all};
 use quorate_txn::lock_requests::locks_for_part;
 use quorate_txn::protocol::{
-    Decide, Decision, LockKey, LockRequest, Prepare, Prepared, ToCoordinator, ToLocks, ToPartition,
-    TxnPart, TxnStatus, Watched,
+    Decide, Decision, LockKey, LockRequest, Prepare, ToCoordinator, ToLocks, ToPartition, TxnPart,
+    TxnStatus, Watched,
 };
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -269,17 +268,6 @@ fn lock_requests(lock_requests: &[LockRequest]) -> String {
     list(lock_requests.iter().map(lock_request))
 }
 
-/// Parses key states: `a=5` is a key with a value, and `b` is an absent key.
-fn images_from(args: &str) -> Vec<KeyState> {
-    let image = |arg: &str| {
-        let (key, value) =
-            arg.split_once('=').map_or((arg, None), |(key, value)| (key, Some(value)));
-        let held = value.map(|value| HeldValue { value: ValueBuf::string(value), expires: None });
-        KeyState { table: TableIndex::default(), key: key.into(), held, events: Vec::new() }
-    };
-    args.split_whitespace().map(image).collect()
-}
-
 fn image(image: &KeyState) -> String {
     let key = text(&image.key);
     match &image.held {
@@ -323,7 +311,7 @@ fn part_from(
 ///
 /// ```text
 /// TXN "OPERATION".. [primary=ID] [with="ID.."] [incarnation=N] [term=TERM] [age=TIME] [below=SEQUENCE]
-///     [images="KEY=VALUE.."] [claims="w.KEY.."] [watched="KEY.."] [synced=true] [voters=COUNT]
+///     [claims="w.KEY.."] [watched="KEY.."] [synced=true] [voters=COUNT]
 /// ```
 fn prepare_from(
     args: &mut Args<'_>,
@@ -339,23 +327,13 @@ fn prepare_from(
     participants.dedup();
     let time = args.key("age", txn.sequence)?;
     let term: u64 = args.key("term", 0)?;
-    let images = images_from(&args.key("images", String::new())?);
     let (primary_incarnation, done_below) =
         (Incarnation(args.key("incarnation", 1)?), args.key("below", 0)?);
     let (synced, voters) = (args.key("synced", false)?, args.key("voters", 0)?);
     let is_direct = args.key("direct", false)?;
     let pinned = Some(quorate_base::ids::Millis(args.key("pinned", 0)?));
-    let mut part = part_from(args, own, hasher, versions)?;
-    part.locks.extend(images.iter().map(|image| LockRequest {
-        key: LockKey::Key(image.table, image.key.clone()),
-        access: Access::Write,
-    }));
+    let part = part_from(args, own, hasher, versions)?;
     let lock_requests = locks_for_part::<Redis>(&part);
-    let work = match (images.is_empty(), part.batch.is_empty()) {
-        (true, _) => Prepared::Part(part),
-        (false, true) => Prepared::KeyStates(images),
-        (false, false) => Prepared::Whole(part.batch, images),
-    };
     let prepare = Prepare {
         txn,
         age: age(txn, time),
@@ -366,7 +344,7 @@ fn prepare_from(
         checked: pinned.filter(|timestamp| timestamp.0 > 0),
         synced,
         term: (term > 0).then_some(Term(term)),
-        work,
+        part,
         done_below,
         is_direct,
         is_move: false,

@@ -53,7 +53,7 @@ use quorate_batch::machine::{Scope, StateMachine, is_repeatable, value_bytes};
 use quorate_batch::refusal::Refusal;
 use quorate_consensus::{Committed, LoggedEntry, ReportedTime};
 use quorate_store::tables::Access;
-use quorate_txn::protocol::{Prepare, Prepared};
+use quorate_txn::protocol::{Prepare, TxnPart};
 
 /// The smallest forward jump of the partition clock, in ms, that is logged as a warning.
 const CLOCK_JUMP_WARN_MS: u64 = 3_600_000;
@@ -303,12 +303,8 @@ impl<M: StateMachine> LocalReplica<M> {
 
     /// Checks a prepare in a partition that is not open.
     #[cold]
-    pub(crate) fn restrict_prepare(&self, work: &Prepared) -> Option<Refusal> {
-        let ops = match work {
-            Prepared::Part(part) => &part.batch,
-            Prepared::KeyStates(states) if states.is_empty() => return self.refusal(Access::Read),
-            Prepared::KeyStates(_) | Prepared::Whole(..) => return self.refusal(Access::Write),
-        };
+    pub(crate) fn restrict_prepare(&self, part: &TxnPart) -> Option<Refusal> {
+        let ops = &part.batch;
         if ops.iter().any(|op| M::replayed_changes(&op) > Some(0)) {
             return self.replay_refusal();
         }
@@ -372,24 +368,14 @@ impl<M: StateMachine> LocalReplica<M> {
     /// Fails, without any effect, if the node lacks the memory.
     pub(crate) fn commit_alone(&mut self, prepare: Box<Prepare>, now: Now) -> Result<(), Refusal> {
         let (txn, timestamp, first_event) = (prepare.txn, self.timestamp(now), self.event_count());
-        let replies = match &prepare.work {
-            Prepared::Part(part) => {
-                Some(self.run_part_measured(&prepare, &part.batch, timestamp)?)
-            }
-            Prepared::KeyStates(_) | Prepared::Whole(..) => {
-                self.admit_prepare(&prepare, timestamp).map(|_| None)?
-            }
-        };
+        let replies = self.run_part_measured(&prepare, timestamp)?;
         let pipeline = self.kind.logged();
         if prepare.synced {
             pipeline.sync();
         }
         pipeline.log_transaction(&prepare, timestamp);
-        if replies.is_none() {
-            self.tentatively(|replica| replica.engine.run_alone(*prepare, timestamp));
-        }
         self.hold_events(first_event);
-        self.kind.logged().hold(Completion::Executed(txn, Box::new(replies.unwrap_or_default())));
+        self.kind.logged().hold(Completion::Executed(txn, Box::new(replies)));
         Ok(())
     }
 

@@ -18,7 +18,7 @@ use quorate_txn::lock_requests::locks_for_part;
 use quorate_txn::lock_table::{LockTable, Released};
 use quorate_txn::maps::TxnMap;
 use quorate_txn::protocol::{
-    Acquire, Lock, LockKey, LockRequest, Prepare, Prepared, Ticket, ToLocks, ToPartition,
+    Acquire, Lock, LockKey, LockRequest, Prepare, Ticket, ToLocks, ToPartition,
 };
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -35,6 +35,9 @@ pub(crate) struct Locks {
     /// queued.
     busy: BTreeSet<TxnId>,
     scripts: LongScripts,
+    /// The queued requests for the whole partition that a long script blocks, with their ages. The
+    /// lock manager does not know them yet, because all other keys would queue behind them.
+    behind_scripts: BTreeMap<Ticket, Age>,
     /// Whether the last tick found an intent that had been in doubt for longer than its client's
     /// timeout. If so, blocked requests for the whole partition are rejected instead of queued.
     pub(crate) is_stuck: bool,
@@ -104,6 +107,7 @@ impl Locks {
             tickets: BTreeMap::new(),
             busy: BTreeSet::new(),
             scripts: LongScripts::default(),
+            behind_scripts: BTreeMap::new(),
             is_stuck: false,
         }
     }
@@ -216,10 +220,7 @@ impl Locks {
     /// Returns whether a prepare would have to queue for its locks. A delayed prepare to a voter is
     /// rejected in that case.
     pub(crate) fn would_queue<M: StateMachine>(&self, prepare: &Prepare) -> bool {
-        match (&prepare.work, prepare.term) {
-            (Prepared::Part(part), None) => self.conflict(prepare.txn, &locks_for_part::<M>(part)),
-            _ => false,
-        }
+        prepare.term.is_none() && self.conflict(prepare.txn, &locks_for_part::<M>(&prepare.part))
     }
 
     /// Returns an error if a request for these locks should fail instead of waiting. There are two
@@ -311,13 +312,23 @@ impl Locks {
         waiting: WaitingRequest,
         effects: &mut Vec<PartitionEffect>,
     ) {
-        self.scripts.make_explicit(&lock_requests, &mut self.table);
-        let (owner, holders) = (waiting.txn(), self.table.add_waiter(&lock_requests));
-        if let Some(txn) = owner {
+        if let Some(txn) = waiting.txn() {
             self.tickets.insert(txn, ticket);
         }
-        let (partition, locks) = (self.partition, lock_requests.clone());
         self.queued.insert(ticket, QueuedRequest { lock_requests, waiting });
+        self.submit(ticket, age, effects);
+    }
+
+    /// Sends a queued request to the lock manager, unless it must first wait for a long script.
+    fn submit(&mut self, ticket: Ticket, age: Age, effects: &mut Vec<PartitionEffect>) {
+        let QueuedRequest { lock_requests, waiting } = &self.queued[&ticket];
+        let (owner, partition, locks) = (waiting.txn(), self.partition, lock_requests.clone());
+        if self.is_whole_behind_script(owner, &locks) {
+            self.behind_scripts.insert(ticket, age);
+            return;
+        }
+        self.scripts.make_explicit(&locks, &mut self.table);
+        let holders = self.table.add_waiter(&locks);
         let acquire = Acquire { ticket, partition, age, owner, locks, holders };
         effects.push(PartitionEffect::Locks(ToLocks::Acquire(acquire)));
     }
@@ -367,6 +378,9 @@ impl Locks {
     /// notify the requester.
     pub(crate) fn cancel(&mut self, ticket: Ticket, effects: &mut Vec<PartitionEffect>) {
         let Some(queued) = self.queued.remove(&ticket) else { return };
+        if self.behind_scripts.remove(&ticket).is_some() {
+            return;
+        }
         let uncontended = self.table.remove_waiter(&queued.lock_requests);
         effects.push(PartitionEffect::Locks(ToLocks::Cancel { ticket, partition: self.partition }));
         self.report_uncontended(uncontended, effects);
@@ -389,6 +403,9 @@ impl Locks {
             self.release_keys(held.lock_requests, txn, effects);
         } else if let Some(lock_requests) = self.scripts.remove(txn) {
             self.release_keys(lock_requests, txn, effects);
+            for (ticket, age) in std::mem::take(&mut self.behind_scripts) {
+                self.submit(ticket, age, effects);
+            }
         }
     }
 

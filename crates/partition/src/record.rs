@@ -34,7 +34,7 @@ use quorate_cluster::comparison::Comparison;
 use quorate_consensus::Arena;
 use quorate_store::pages::DamagedAt;
 use quorate_txn::prepared_part::{self, PreparedPart, TXN_BYTES, put_txn, read_txn};
-use quorate_txn::protocol::{Decision, LockRequest, Participants, Prepare, Prepared};
+use quorate_txn::protocol::{Decision, LockRequest, Participants, Prepare};
 
 /// The format version, stored in an entry's first byte.
 const VERSION: u8 = 1;
@@ -79,7 +79,6 @@ impl OutcomeMarkers<'_> {
 enum SectionKind {
     Runs = 1,
     Expire = 2,
-    Prepare = 3,
     Decide = 4,
     Applied = 5,
     Began = 6,
@@ -190,17 +189,10 @@ impl EntryWriter {
 
     /// Appends a prepare, which creates an intent that keeps `lock_requests` locked.
     pub fn prepare(&mut self, prepare: &Prepare, lock_requests: &[LockRequest]) {
-        if let Prepared::Part(part) = &prepare.work {
-            // Watched keys are included in `lock_requests`. Their versions were checked earlier and
-            // need not be logged.
-            self.section(SectionKind::Part, |out| {
-                prepared_part::put(out, prepare, &part.batch, lock_requests)
-            });
-            return;
-        }
-        self.section(SectionKind::Prepare, |out| {
-            let written = rmp_serde::encode::write(out, &(prepare, lock_requests));
-            assert!(written.is_ok(), "serializing to memory cannot fail");
+        // Watched keys are included in `lock_requests`. Their versions were checked earlier and
+        // need not be logged.
+        self.section(SectionKind::Part, |out| {
+            prepared_part::put(out, prepare, &prepare.part.batch, lock_requests)
         });
     }
 
@@ -347,10 +339,8 @@ pub enum Section<'a> {
     Expire(TableIndex, &'a [u8]),
     /// The eviction of a key, and whether it applies only to a key with an expiry.
     Evict(TableIndex, &'a [u8], bool),
-    /// A prepared transaction part that consists of operations, with the keys that it locks.
+    /// A prepared transaction part, with the keys that it locks.
     Part(PreparedPart<'a>),
-    /// A prepare that carries computed key values, with the keys that it locks.
-    Prepare(Box<Prepare>, Vec<LockRequest>),
     /// Transaction outcomes that are already certain.
     CommitMarkers(OutcomeMarkers<'a>),
     /// A decision on a transaction. An earlier record of the transaction takes precedence.
@@ -422,7 +412,6 @@ impl<'a> Entry<'a> {
             }
             kind if kind == SectionKind::Expire as u8 => read_expire(content),
             kind if kind == SectionKind::Evict as u8 => read_evict(content),
-            kind if kind == SectionKind::Prepare as u8 => read_prepare(content),
             kind if kind == SectionKind::Decide as u8 => {
                 read_outcome(content).map(|(txn, decision)| Section::Decide(txn, decision))
             }
@@ -462,12 +451,6 @@ fn read_expire(content: &[u8]) -> Option<Section<'_>> {
 fn read_evict(content: &[u8]) -> Option<Section<'_>> {
     let [table, only_expiring @ (0 | 1), key @ ..] = content else { return None };
     Some(Section::Evict(TableIndex::new(*table)?, key, *only_expiring == 1))
-}
-
-fn read_prepare(content: &[u8]) -> Option<Section<'_>> {
-    let (prepare, lock_requests): (Prepare, Vec<LockRequest>) =
-        rmp_serde::from_slice(content).ok()?;
-    Some(Section::Prepare(Box::new(prepare), lock_requests))
 }
 
 fn read_markers(content: &[u8]) -> Option<Section<'_>> {

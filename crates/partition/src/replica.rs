@@ -66,7 +66,6 @@ use quorate_store::pages::DamagedAt;
 use quorate_store::tables::eventual::EventualReplica;
 use quorate_store::tables::{Access, KeyHasher, Tables};
 use quorate_store::waiters::Waiters;
-use quorate_txn::prepared_part::PrepareHead;
 use quorate_txn::protocol::{Decision, LockRequest, Prepare};
 
 /// One logged change to a replica.
@@ -360,20 +359,6 @@ impl<M: StateMachine> Replica<M> {
                         leads,
                     );
                     answers.applied.push(applied);
-                    continue;
-                }
-                Section::Prepare(prepare, lock_requests) => {
-                    if !prepare.work.is_known::<M>() {
-                        return Err(DamagedAt::new(at, "unknown operation"));
-                    }
-                    if is_final {
-                        answers.applied.push(self.txns.finish_alone(PrepareHead::from(&*prepare)));
-                        if !has_executed {
-                            self.engine.run_alone(*prepare, timestamp);
-                        }
-                        continue;
-                    }
-                    answers.applied.push(self.prepare(*prepare, &lock_requests));
                     continue;
                 }
                 Section::CommitMarkers(markers) => {

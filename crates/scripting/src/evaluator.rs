@@ -183,10 +183,16 @@ impl Evaluator {
             ran = invoke(interpreter, out);
         }
         let (unfinished, mut notices) = host.finish();
-        if ran.is_ok() && !source.is_speculative() && !workspace.condense(&place) {
-            out.truncate(begun);
-            workspace.clear();
-            return self.fail(WRITES_TOO_SLOW, out);
+        if ran.is_ok() && !source.is_speculative() {
+            ran = workspace.finish(&place).map_err(|refusal| match refusal {
+                Refusal::Exhausted => Interrupted::OutOfMemory,
+                _ => Interrupted::Stopped,
+            });
+            if ran.is_ok() && !workspace.condense(&place) {
+                out.truncate(begun);
+                workspace.clear();
+                return self.fail(WRITES_TOO_SLOW, out);
+            }
         }
         let Err(interrupted) = ran else {
             for key in self.workspace.changes_made() {

@@ -20,6 +20,7 @@ use crate::undeclared_keys::{PREDICTED_KEYS_MAX, UndeclaredKeys};
 use quorate_base::ids::{PartitionId, TableSet, TxnId};
 use quorate_batch::machine::TxnCost;
 use quorate_batch::refusal::Refusal;
+use quorate_batch::source::SwappedSource;
 use quorate_batch::{Batch, Op, Replies};
 use quorate_commands::scripts::CALL;
 use quorate_commands::ttl::ScriptTtls;
@@ -174,7 +175,7 @@ impl Job {
         // Drop the copies now. While they share blocks with the originals, every write to an
         // original has to copy the blocks that it touches.
         self.locked.clear();
-        NextStep::commit(writes, Replies::default())
+        NextStep::Commit(writes, Replies::default())
     }
 
     /// Returns whether the job has several calls that need not commit together.
@@ -246,7 +247,9 @@ impl Job {
                         (false, _) if self.mode.may_guess => OnMissingKey::Speculate,
                         (false, _) => OnMissingKey::Abort,
                     };
-                    let mut source = LockedKeySource(&mut self.locked, on_missing);
+                    let swaps = self.locked.swaps;
+                    let mut locked = LockedKeySource(&mut self.locked, on_missing);
+                    let mut source = SwappedSource(&mut locked, swaps);
                     evaluator.run(&op, calls.text(index), &mut source, context, out)
                 }
             };
@@ -272,7 +275,7 @@ impl Job {
                         return JobStep::Abort(Refusal::CostLimit);
                     }
                     self.stop(format!(
-                        "ERR the script touches more than {KEYS_MAX} keys in several partitions; give them one hash tag: it had no effect"
+                        "ERR the script touches more than {KEYS_MAX} keys under locks; give them one hash tag, so that it runs at their leader: it had no effect"
                     ));
                     break;
                 }
@@ -357,12 +360,12 @@ impl Job {
 /// the run.
 pub struct LongCall {
     run: Coroutine<(Job, JobStep)>,
-    fetch: Rc<RefCell<Fetch>>,
+    fetch: Rc<RefCell<PendingFetch>>,
 }
 
 /// The keys that a paused run waits for, and then their values.
 #[derive(Default)]
-struct Fetch {
+struct PendingFetch {
     wanted: Option<BTreeMap<PartitionId, TxnPart>>,
     shown: Option<Vec<LockedRead>>,
 }
@@ -382,7 +385,7 @@ impl LongCall {
     /// Prepares the run. Returns `None` if there is no memory for it.
     pub fn new(job: &Job, evaluator: &Evaluator) -> Option<LongCall> {
         let (mut job, mut evaluator) = (job.clone(), evaluator.fork());
-        let fetch = Rc::<RefCell<Fetch>>::default();
+        let fetch = Rc::<RefCell<PendingFetch>>::default();
         let shared = fetch.clone();
         let run = Coroutine::new(move |slices| {
             let mut fetch = |parts| {

@@ -41,8 +41,9 @@
 //! | [`call`] | Encoding of calls and their results. |
 //! | [`transaction`] | A `MULTI` as a list of calls. |
 //! | [`route`], [`schedule`] | The choice between the paths, and the order within a pipeline. |
+//! | [`attempts`] | The moves between the paths, and new plans after a split. |
 //! | `in_place`, [`long`] | Execution inside a Bucket, at once or in slices. |
-//! | [`job`], `locked_keys` | Execution under locks, and the locked keys. |
+//! | [`job`], `locked_keys`, [`run_time`] | Execution under locks, the locked keys, and the time limit. |
 //! | [`batching`], [`undeclared_keys`] | Group commit and key prediction. |
 //! | `evaluator`, [`script`] | A thread's Lua interpreter, and the code that it runs. |
 //! | `coroutine` | Pausing a run after each slice of time. |
@@ -54,6 +55,7 @@
 
 #![forbid(unsafe_code)]
 
+pub mod attempts;
 pub mod batching;
 pub mod cache;
 pub mod call;
@@ -67,6 +69,7 @@ mod locked_keys;
 pub mod long;
 mod read_ahead;
 pub mod route;
+pub mod run_time;
 pub mod schedule;
 pub mod script;
 pub mod tally;

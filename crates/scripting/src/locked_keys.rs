@@ -11,7 +11,7 @@
 use crate::read_ahead::ReadAhead;
 use hashbrown::HashTable;
 use quorate_base::ids::{Millis, PartitionId, TABLES, TableIndex};
-use quorate_batch::source::{KeyChange, KeySource, TableChanges};
+use quorate_batch::source::{KeyChange, KeySource, Swaps, TableChanges};
 use quorate_batch::{Batch, Op};
 use quorate_commands::ttl::ScriptTtls;
 use quorate_commands::workspace::Workspace;
@@ -68,6 +68,9 @@ pub(super) struct LockedKeys {
     table_replies: BTreeMap<Vec<u8>, Vec<u8>>,
     pending_table_reads: BTreeMap<PartitionId, Batch>,
     emptied: [bool; TABLES],
+    /// The swaps of tables by the completed calls. The keys keep the names under which they were
+    /// locked.
+    pub(super) swaps: Swaps,
     missing: BTreeMap<PartitionId, TxnPart>,
     latest: Millis,
     /// The monotonic times at which the first read, the last read and the `latest` timestamp were
@@ -129,6 +132,7 @@ impl LockedKeys {
             table_replies: BTreeMap::new(),
             pending_table_reads: BTreeMap::new(),
             emptied: [false; TABLES],
+            swaps: Swaps::default(),
             missing: BTreeMap::new(),
             latest: Millis(0),
             first_received: u64::MAX,
@@ -224,7 +228,7 @@ impl LockedKeys {
         writes: &mut BTreeMap<PartitionId, Batch>,
     ) {
         let ms = mono.saturating_sub(self.latest_received);
-        if !ttls.are_shortened_by(ms) {
+        if !ttls.are_shortened_by(ms) || !self.swaps.is_empty() {
             return;
         }
         for (at, key) in self.keys.iter().enumerate() {
@@ -264,13 +268,16 @@ impl LockedKeys {
     /// Moves a run's writes out of the workspace. Speculative writes are stored separately from the
     /// real values.
     pub(super) fn store_writes(&mut self, workspace: &mut Workspace) {
-        let is_guessing = self.is_guessing();
-        for table in workspace.emptied().filter(|_| !is_guessing) {
+        let (is_guessing, swaps) = (self.is_guessing(), self.swaps);
+        if !is_guessing {
+            self.swaps.extend(&workspace.swaps());
+        }
+        for table in workspace.emptied().filter(|_| !is_guessing).map(|table| swaps.table(table)) {
             self.emptied[table.index()] = true;
             self.keys.iter_mut().filter(|key| key.table == table).for_each(|key| key.value = None);
         }
         workspace.take_written(|key, held| {
-            let Some(at) = self.find(key) else { return };
+            let Some(at) = self.find(swaps.key(key)) else { return };
             if !is_guessing {
                 self.keys[at].value = held;
             } else if self.keys[at].guess.replace(held).is_none() {

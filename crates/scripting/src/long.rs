@@ -5,14 +5,13 @@
 //! partition. [`LongScript`] locks them as the script proceeds, and this module runs the calls and
 //! commits their effects.
 //!
-//! The program is sent alone, with its sources, and with one more argument in front:
+//! The request is a batch of one operation. It carries the source text of its scripts, and has one
+//! more argument in front: the time limit in milliseconds, as 8 little-endian bytes.
 //!
-//! ```text
-//! arguments: | time limit in ms, 8 | the program's arguments ..
-//! ```
+//! The leader gives the program *turns*. A turn runs one slice, or only checks for a lock.
 //!
-//! The calls of a `MULTI` share one workspace, so one of them cannot be undone alone. If a call is
-//! killed or reaches a limit, the program starts again and skips that call.
+//! The calls of a `MULTI` share one workspace, so a single call cannot be undone. If a call is killed
+//! or reaches a limit, the program starts again and skips that call.
 
 use crate::call::{
     CallList, EXECUTED, NEEDS_LOCKS, NEEDS_TIME, ScriptCall, Sources, WATCH_FAILED, is_call,
@@ -41,6 +40,8 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
+
+const KEYS_PER_CLOCK_CHECK: usize = 256;
 
 /// Returns the batch that runs `program` at the leader of `home`, for at most `time_max`.
 pub fn request(
@@ -294,7 +295,8 @@ impl Program {
         if !watched.iter().all(|(_, key)| self.keys.borrow().is_unchanged(key)) {
             return RunEnd::Done(evaluator, vec![WATCH_FAILED]);
         }
-        let mut source = WaitingSource { keys: &self.keys, slices, table_reply: Vec::new() };
+        let mut source =
+            WaitingSource { keys: &self.keys, slices, opened: 0, table_reply: Vec::new() };
         let (mut tally, mut answers) = (CommandTally::default(), vec![EXECUTED]);
         for (index, call) in calls.ops().iter().enumerate() {
             let mut answer = self.stopped.borrow().get(&index).cloned().unwrap_or_default();
@@ -336,6 +338,8 @@ impl Program {
 struct WaitingSource<'a> {
     keys: &'a RefCell<LongScript<Redis>>,
     slices: &'a Slices<'a>,
+    /// The number of keys that have been opened.
+    opened: usize,
     table_reply: Vec<u8>,
 }
 
@@ -353,6 +357,11 @@ impl WaitingSource<'_> {
 
 impl KeySource for WaitingSource<'_> {
     fn open(&mut self, partition: PartitionId, key: KeyRef<'_>) -> Option<Millis> {
+        // A single step may open millions of keys, as the postponement of TTLs does.
+        self.opened += 1;
+        if self.opened.is_multiple_of(KEYS_PER_CLOCK_CHECK) && self.slices.is_late(false) {
+            return None;
+        }
         self.wait_for(|keys| keys.open(partition, key))
     }
 

@@ -3,15 +3,16 @@
 use super::network::{Actor, Message};
 use super::world::{DATA, World, partition_of};
 use quorate_base::ids::{PartitionId, TableIndex, TxnId};
-use quorate_batch::{Batch, OpCode, Replies};
-use quorate_store::tables::Access;
+use quorate_batch::machine::StateMachine;
+use quorate_batch::{Batch, OpCode, OpHead, Replies};
+use quorate_store::tables::{Access, Tables};
 use quorate_store::value::ValueBuf;
 use quorate_testkit::lists::{
     APPEND, APPEND_AS_ONE, APPEND_EXCLUSIVE, APPEND_IF_EVEN, APPEND_IN_TXN, APPEND_REST_IF_EVEN,
-    APPEND_STEPWISE, CONDITIONAL_IF_EVEN, READ, READ_AND_APPEND, batch, key_id, key_name,
-    read_and_append,
+    APPEND_STEPWISE, CONDITIONAL_IF_EVEN, Lists, READ, READ_AND_APPEND, batch, hasher, key_id,
+    key_name, read_and_append,
 };
-use quorate_txn::coordinator::{ClientId, LockedRead, NextStep};
+use quorate_txn::coordinator::{ClientId, Evaluate, LockedRead, NextStep};
 use quorate_txn::protocol::{
     LockKey, LockRequest, Mode, ReadKind, TxnPart, TxnRequest, TxnResult, Watched,
 };
@@ -87,7 +88,33 @@ impl Request {
         }
         let parts = txn_request(&self.keys, APPEND, self.tag, &[]).parts;
         let batches = parts.into_iter().map(|(id, part)| (id, part.batch));
-        NextStep::commit(batches.collect(), Replies::default())
+        NextStep::Commit(batches.collect(), Replies::default())
+    }
+}
+
+/// Runs a conditional append on the lists that a Coordinator has gathered.
+#[derive(Debug)]
+pub(super) struct GatheredLists;
+
+impl Evaluate for GatheredLists {
+    fn evaluate(&self, ops: &Batch, reads: Vec<LockedRead>) -> NextStep {
+        let (op, mut tables, mut replies) = (ops.op(0), Tables::new(hasher()), Replies::default());
+        let latest = reads.iter().map(|read| read.timestamp).max().unwrap_or_default();
+        tables.begin(latest, Access::Write);
+        let keys =
+            || reads.iter().flat_map(|read| read.snapshots.iter().map(move |key| (read, key)));
+        keys().for_each(|(_, key)| tables.install(key.clone()));
+        Lists::run(&op, &mut tables, latest, &mut replies.bytes);
+        replies.end();
+        let mut writes: BTreeMap<PartitionId, Batch> = BTreeMap::new();
+        for (&LockedRead { partition, .. }, old) in keys() {
+            if tables.key_state(old.table, &old.key) != *old {
+                let head = OpHead { code: APPEND, partition, ..op.head };
+                let args = [&old.key[..], op.args.get(op.args.len() - 1)];
+                writes.entry(partition).or_default().push(head, args);
+            }
+        }
+        NextStep::Commit(writes, replies)
     }
 }
 

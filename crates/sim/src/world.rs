@@ -287,7 +287,7 @@ impl World {
             node_id(node),
             incarnation,
             self.topologies[node].view(),
-            hasher(),
+            Box::new(crate::clients::GatheredLists),
             20_000,
         );
         coordinator.limit_direct_voters(self.direct_voters_max);

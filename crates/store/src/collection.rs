@@ -7,7 +7,7 @@
 //! outgrows its size limit (for most types, the [`Thresholds`]) becomes large during the edit. The
 //! per-type modules, such as [`hash`](super::hash), operate on drafts.
 
-use crate::journal::Journal;
+use crate::journal::EditJournal;
 use crate::key::KeyHasher;
 use crate::large::Large;
 use crate::stream::BlockSize;
@@ -96,7 +96,7 @@ pub struct Draft<'e> {
     /// Parts that were removed from a large collection in bulk and must be freed incrementally.
     pub garbage: Vec<Box<Large>>,
     /// The earlier state of a large collection, if the edit may be undone.
-    pub(crate) journal: Option<&'e mut Journal>,
+    pub(crate) journal: Option<&'e mut EditJournal>,
 }
 
 impl Draft<'_> {

@@ -15,7 +15,7 @@ const BYTES_MAX: usize = 1 << 10;
 
 /// The state of a large collection before an edit.
 #[derive(Debug)]
-pub(crate) enum Journal {
+pub(crate) enum EditJournal {
     /// The edit has changed only these members.
     Members(SavedMembers),
     /// A clone of the whole collection.
@@ -24,27 +24,27 @@ pub(crate) enum Journal {
 
 /// The states of some distinct members of a collection.
 #[derive(Debug, Default)]
-pub(crate) struct SavedMembers(SmallVec<[(Bytes, Option<MemberState>); 1]>);
+pub(crate) struct SavedMembers(SmallVec<[(Bytes, Option<MemberData>); 1]>);
 
 type Bytes = SmallVec<[u8; 24]>;
 
 /// The data that belongs to a member, by type of collection.
 #[derive(Debug)]
-enum MemberState {
+enum MemberData {
     Field(Bytes, Option<Millis>),
     Score(f64),
     InSet,
 }
 
-impl Journal {
+impl EditJournal {
     /// Saves the state of a member that is about to change. `None` stands for any members.
     #[inline]
     pub(crate) fn before_change(&mut self, large: &Large, member: Option<&[u8]>) {
-        let Journal::Members(saved) = self else { return };
+        let EditJournal::Members(saved) = self else { return };
         if member.is_none_or(|member| !saved.add(large, member)) {
             let mut original = Box::new(large.clone());
             saved.exchange(&mut original);
-            *self = Journal::Whole(original);
+            *self = EditJournal::Whole(original);
         }
     }
 }
@@ -57,14 +57,14 @@ impl SavedMembers {
         }
         let room = BYTES_MAX.saturating_sub(self.bytes() + member.len());
         let state =
-            MemberState::of(large, member, room).filter(|_| self.0.len() < MEMBERS_MAX && room > 0);
+            MemberData::of(large, member, room).filter(|_| self.0.len() < MEMBERS_MAX && room > 0);
         state.map(|state| self.0.push((member.into(), state))).is_some()
     }
 
     /// Returns the bytes of the saved names and values.
     pub(crate) fn bytes(&self) -> usize {
-        let value_bytes = |state: &Option<MemberState>| match state {
-            Some(MemberState::Field(value, _)) => value.len(),
+        let value_bytes = |state: &Option<MemberData>| match state {
+            Some(MemberData::Field(value, _)) => value.len(),
             _ => 0,
         };
         self.0.iter().map(|(name, state)| name.len() + value_bytes(state)).sum()
@@ -73,15 +73,15 @@ impl SavedMembers {
     /// Exchanges the saved states with those in the collection. A second call redoes the edit.
     pub(crate) fn exchange(&mut self, large: &mut Large) {
         for (name, state) in &mut self.0 {
-            let current = MemberState::of(large, name, usize::MAX).flatten();
+            let current = MemberData::of(large, name, usize::MAX).flatten();
             match (&mut *large, std::mem::replace(state, current)) {
-                (Large::Hash(fields), Some(MemberState::Field(value, expires))) => {
+                (Large::Hash(fields), Some(MemberData::Field(value, expires))) => {
                     fields.insert(name, &value, expires);
                 }
-                (Large::SortedSet(set), Some(MemberState::Score(score))) => {
+                (Large::SortedSet(set), Some(MemberData::Score(score))) => {
                     _ = set.insert(name, score)
                 }
-                (Large::Set(members), Some(MemberState::InSet)) => _ = members.insert(name),
+                (Large::Set(members), Some(MemberData::InSet)) => _ = members.insert(name),
                 (Large::Hash(fields), None) => _ = fields.remove(name),
                 (Large::SortedSet(set), None) => _ = set.remove(name),
                 (Large::Set(members), None) => _ = members.remove(name),
@@ -91,17 +91,17 @@ impl SavedMembers {
     }
 }
 
-impl MemberState {
+impl MemberData {
     /// Returns a member's state, which is `Some(None)` if it is absent. Returns `None` if its value
     /// exceeds `bytes_max`, or if the collection has no named members.
-    fn of(large: &Large, member: &[u8], bytes_max: usize) -> Option<Option<MemberState>> {
+    fn of(large: &Large, member: &[u8], bytes_max: usize) -> Option<Option<MemberData>> {
         Some(match large {
             Large::Hash(fields) => match fields.get(member) {
                 Some(field) if field.value.len() > bytes_max => return None,
-                field => field.map(|field| MemberState::Field(field.value.into(), field.expires)),
+                field => field.map(|field| MemberData::Field(field.value.into(), field.expires)),
             },
-            Large::SortedSet(set) => set.score(member).map(MemberState::Score),
-            Large::Set(members) => members.contains(member).then_some(MemberState::InSet),
+            Large::SortedSet(set) => set.score(member).map(MemberData::Score),
+            Large::Set(members) => members.contains(member).then_some(MemberData::InSet),
             Large::List(_) | Large::Stream(_) => return None,
         })
     }

@@ -1,11 +1,10 @@
-//! The state of a key as sent between partitions and Coordinators and stored in intents.
+//! The state of a key, as a partition sends it to a Coordinator or an effect installs it.
 
 use crate::value::ValueBuf;
 use quorate_base::ids::{Millis, TableIndex};
 use serde::{Deserialize, Serialize};
 
-/// A key with its value and expiry, as sent between partitions and Coordinators and stored in
-/// intents.
+/// A key with its value and expiry.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeyState {
     /// The table.

@@ -41,7 +41,7 @@
 //! | Area | Modules |
 //! | --- | --- |
 //! | Keys | [`tables`], [`table`], [`item`], [`key_state`] |
-//! | Values | [`value`], [`collection`], [`builder`], [`packed`], [`large`], [`fields`] |
+//! | Values | [`value`], [`collection`], [`builder`], [`packed`], [`large`], [`fields`], `journal` |
 //! | Collection types | [`hash`], [`list`], [`set`], [`sorted_set`], [`stream`], [`stream_edit`] |
 //! | Snapshot blocks and backup images | [`pages`], [`image`] |
 //! | `WATCH`, blocked clients and keyspace events | [`watches`], [`waiters`], [`events`] |

@@ -43,6 +43,7 @@ use crate::item::Item;
 pub use crate::item::ItemRef;
 pub use crate::key::{KeyHasher, KeyRef, slot_in};
 use crate::key_state::{HeldValue, KeyState};
+use crate::large::Large;
 use crate::pages::PagedItem;
 pub use crate::table::CopyPurpose;
 use crate::table::{CellPosition, Table};
@@ -504,24 +505,51 @@ impl Tables {
     /// Overwrites a key with the given state, or removes it if the state has no value, and records
     /// the state's events. The key counts as changed even if the state is identical.
     pub fn install(&mut self, image: KeyState) {
-        let KeyState { table, key, held, events } = image;
-        let hash = self.keyspace.hasher.hash(&key);
+        let (KeyState { table, key, held, events }, hasher) = (image, self.keyspace.hasher);
+        let item = held.map(|held| Item::of(&key, held.value.unpacked(hasher), held.expires));
+        self.install_item(self.key(table, &key), item, &events);
+    }
+
+    /// Like [`Tables::install`], for an encoded value, which it does not copy first. Returns false
+    /// and changes nothing if the content is corrupt.
+    pub fn install_encoded(
+        &mut self,
+        key: KeyRef<'_>,
+        (encoding, content, expires): (Encoding, &[u8], Option<Millis>),
+        events: &[u8],
+    ) -> bool {
+        let item = if encoding.is_large() {
+            let Ok(large) = Large::read_whole(encoding, self.keyspace.hasher, content) else {
+                return false;
+            };
+            Item::of(key.name, ValueBuf::Large(Box::new(large)), expires)
+        } else if encoding.check(content).is_ok() {
+            let mut item = Item::new(key.name, content, expires);
+            item.set_encoding(encoding);
+            item
+        } else {
+            return false;
+        };
+        self.install_item(key, Some(item), events);
+        true
+    }
+
+    fn install_item(&mut self, key: KeyRef<'_>, item: Option<Item>, events: &[u8]) {
+        let KeyRef { table, hash, name } = key;
         self.observers.touch(table, hash);
         if let Some(recorder) = self.observers.events_mut() {
-            let events = if events.is_empty() { &[CHANGED.0][..] } else { &events };
-            events.iter().for_each(|event| recorder.record(table, &key, EventCode(*event)));
+            let events = if events.is_empty() { &[CHANGED.0][..] } else { events };
+            events.iter().for_each(|event| recorder.record(table, name, EventCode(*event)));
         }
-        let held = held.map(|held| (held.value.unpacked(self.keyspace.hasher), held.expires));
-        let Some((items, place)) = self.keyspace.find_mut(table, hash, &key) else {
-            if let Some((value, expires)) = held {
-                self.insert(table, hash, Item::of(&key, value, expires));
+        let Some((items, place)) = self.keyspace.find_mut(table, hash, name) else {
+            if let Some(item) = item {
+                self.insert(table, hash, item);
             }
             return;
         };
-        let old = match held {
+        let old = match item {
             None => items.remove(place),
-            Some((value, expires)) => {
-                let new = Item::of(&key, value, expires);
+            Some(new) => {
                 new.as_ref().set_access_stats(items.at(place).access_stats());
                 let old = items.edit(place, |item| std::mem::replace(item, new));
                 self.accesses.on_hit(table, items.at(place));

@@ -26,7 +26,6 @@
 
 mod active;
 mod durability;
-mod evaluation;
 mod group_commit;
 mod interactive;
 mod liveness;
@@ -37,7 +36,7 @@ mod voting;
 mod withdrawal;
 
 pub use self::group_commit::ClientTxn;
-pub use self::steps::{LockedRead, NextStep};
+pub use self::steps::{Evaluate, LockedRead, NextStep};
 pub use self::timestamp::SKEW_MAX_MS;
 
 use self::active::ActiveTxns;
@@ -45,8 +44,8 @@ pub use self::durability::{DurabilityLevel, Persistence};
 use self::routes::PartitionRoutes;
 use self::steps::PartitionWrites;
 use crate::protocol::{
-    Decide, Decision, Lock, Mode, Participants, Prepare, Prepared, ReadKind, ToCoordinator,
-    ToPartition, TxnPart, TxnRequest, TxnResult, TxnStatus,
+    Decide, Decision, Lock, Mode, Participants, Prepare, ReadKind, ToCoordinator, ToPartition,
+    TxnPart, TxnRequest, TxnResult, TxnStatus,
 };
 use crate::timeout_clock::TimeoutClock;
 use group_commit::GroupCommit;
@@ -58,10 +57,9 @@ use quorate_batch::Replies;
 use quorate_batch::machine::{StateMachine, TxnCost};
 use quorate_batch::refusal::Refusal;
 use quorate_batch::retry::WaitLimits;
-use quorate_cluster::slots::SlotMap;
 use quorate_cluster::topology::Topology;
 use quorate_store::key_state::KeyState;
-use quorate_store::tables::{Expiries, KeyHasher};
+use quorate_store::tables::Expiries;
 use quorate_store::value::ValueBuf;
 use smallvec::SmallVec;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -133,10 +131,7 @@ pub struct TxnCounts {
 pub struct Transactions<M> {
     routes: PartitionRoutes,
     incarnation: Incarnation,
-    /// Locates keys that an evaluated command reads without naming them. If `None`, such keys are
-    /// treated as missing.
-    slot_map: Option<SlotMap>,
-    hasher: KeyHasher,
+    evaluator: Box<dyn Evaluate>,
     /// The Lamport clock, which gives each new transaction its age for wound-wait.
     clock: u64,
     next: u64,
@@ -275,7 +270,7 @@ impl<M: StateMachine> Transactions<M> {
         node: NodeId,
         incarnation: Incarnation,
         topology: Topology,
-        hasher: KeyHasher,
+        evaluator: Box<dyn Evaluate>,
         wait_ms: u64,
     ) -> Transactions<M> {
         let durability_levels =
@@ -284,8 +279,7 @@ impl<M: StateMachine> Transactions<M> {
         Transactions {
             incarnation,
             group_commit,
-            slot_map: None,
-            hasher,
+            evaluator,
             clock: 0,
             next: 1,
             active: ActiveTxns::default(),
@@ -340,12 +334,6 @@ impl<M: StateMachine> Transactions<M> {
     /// partitions, and lowers the limit to exercise the path of large transactions.
     pub fn limit_direct_voters(&mut self, max: usize) {
         self.direct_voters_max = max;
-    }
-
-    /// Sets the map from keys to partitions, which locates the keys that a command such as `SORT`
-    /// reads without naming them.
-    pub fn set_slot_map(&mut self, slot_map: SlotMap) {
-        self.slot_map = Some(slot_map);
     }
 
     /// Sets a partition's durability level. The default is [`DurabilityLevel::WEAKEST`].
@@ -684,11 +672,9 @@ impl<M: StateMachine> Transactions<M> {
         let is_move = !commands.is_empty() && !commands.heads().any(|head| M::grows(head.code));
         let mut later = VoterPrepares::new();
         for (id, part) in &txn.request.parts {
-            let work = match &mut writes {
-                Some(writes) => {
-                    writes.remove(id).unwrap_or_else(|| Prepared::Part(TxnPart::default()))
-                }
-                None => Prepared::Part(part.clone()),
+            let part = match &mut writes {
+                Some(writes) => writes.remove(id).unwrap_or_default().into(),
+                None => part.clone(),
             };
             let (id, grant) = (*id, grants.get(id));
             let prepare = Box::new(Prepare {
@@ -701,10 +687,9 @@ impl<M: StateMachine> Transactions<M> {
                 checked: grant.map(|grant| grant.timestamp),
                 synced,
                 term: grant.filter(|_| replies.is_some()).map(|grant| grant.term),
-                work,
+                part,
                 done_below,
                 is_direct,
-
                 is_move,
             });
             match votes(&id) || voters > 0 && !enabled(Rule::VotersPrepareLast) {

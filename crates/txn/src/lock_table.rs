@@ -79,6 +79,11 @@ impl LockTable {
         self.locks.is_empty()
     }
 
+    /// Returns whether a request waits for the whole partition.
+    pub fn has_whole_waiter(&self) -> bool {
+        self.whole_waiting > 0
+    }
+
     /// Returns whether a single operation on this key must wait: the key has a conflicting holder
     /// or any waiter, or a lock on the whole partition is held or requested.
     pub fn blocks(&self, table: TableIndex, key: &[u8], access: Access) -> bool {

@@ -46,9 +46,7 @@ pub enum LockKey {
 /// The part of a transaction that runs on one partition.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TxnPart {
-    /// Operations whose keys are all in this partition. With [`ReadKind::Copies`], only operations
-    /// on the whole partition are listed. The Coordinator also evaluates these, to see their effect
-    /// on the named keys.
+    /// Operations whose keys are all in this partition.
     pub batch: Batch,
     /// Locks to take in addition to the keys of the operations. In [`Mode::Interactive`], all keys
     /// are listed here, including the watched ones.
@@ -276,15 +274,11 @@ impl ToPartition {
         })
     }
 
-    /// Returns the transaction and the `TxnPart` of a lock request or a prepare. Returns `None` for
-    /// other messages, and for prepares that carry key states.
+    /// Returns the transaction and the `TxnPart` of a lock request or a prepare.
     pub fn part(&self) -> Option<(TxnId, &TxnPart)> {
         match self {
             ToPartition::Lock(lock) | ToPartition::Extend(lock, _) => Some((lock.txn, &lock.part)),
-            ToPartition::Prepare(prepare) => match &prepare.work {
-                Prepared::Part(part) => Some((prepare.txn, part)),
-                Prepared::KeyStates(_) | Prepared::Whole(..) => None,
-            },
+            ToPartition::Prepare(prepare) => Some((prepare.txn, &prepare.part)),
             _ => None,
         }
     }
@@ -292,13 +286,7 @@ impl ToPartition {
     /// Returns whether the state machine implements all operations in the message. Every replica
     /// must be able to apply a logged operation.
     pub fn is_known<M: StateMachine>(&self) -> bool {
-        match self {
-            ToPartition::Lock(lock) | ToPartition::Extend(lock, _) => {
-                M::knows_all(lock.part.batch.heads())
-            }
-            ToPartition::Prepare(prepare) => prepare.work.is_known::<M>(),
-            _ => true,
-        }
+        self.part().is_none_or(|(_, part)| M::knows_all(part.batch.heads()))
     }
 
     /// Returns whether a third node may relay this message while the direct link is down. A relayed
@@ -432,7 +420,7 @@ pub struct FollowerRead {
 }
 
 /// A request to log one part of a transaction as an intent.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Prepare {
     /// The attempt to which the part belongs.
     pub txn: TxnId,
@@ -461,8 +449,8 @@ pub struct Prepare {
     /// The term that granted the locks, if the Coordinator has computed the client's replies under
     /// them. The vote then carries no replies.
     pub term: Option<Term>,
-    /// The writes to prepare.
-    pub work: Prepared,
+    /// The operations to prepare.
+    pub part: TxnPart,
     /// The Coordinator's low watermark: all its transactions with smaller sequence numbers have
     /// finished.
     pub done_below: u64,
@@ -470,7 +458,6 @@ pub struct Prepare {
     /// directly. Replies that depend on the keys are then sent to the Coordinator when the part is
     /// applied.
     pub is_direct: bool,
-
     /// Whether the Coordinator computed the writes from commands that add no data, such as an
     /// `LMOVE` between partitions. A table accepts such writes even if it is full.
     pub is_move: bool,
@@ -481,31 +468,6 @@ impl Prepare {
     /// as its entry is applied.
     pub fn is_single_partition(&self) -> bool {
         self.voters == 1 && self.participants.len() == 1
-    }
-}
-
-/// The payload of a [`Prepare`]. The variants' names are part of the log format.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Prepared {
-    /// Operations that the partition evaluates itself.
-    Part(TxnPart),
-    /// The new states of the keys that the Coordinator's evaluation changed.
-    KeyStates(Vec<KeyState>),
-    /// Like [`Prepared::KeyStates`], for a transaction that also changes whole partitions. The
-    /// operations are applied first, and cover the keys that the transaction does not name. The new
-    /// states of the named keys are applied afterwards.
-    Whole(Batch, Vec<KeyState>),
-}
-
-impl Prepared {
-    /// Returns whether the state machine implements all operations in the payload.
-    pub fn is_known<M: StateMachine>(&self) -> bool {
-        match self {
-            Prepared::Part(TxnPart { batch, .. }) | Prepared::Whole(batch, _) => {
-                M::knows_all(batch.heads())
-            }
-            Prepared::KeyStates(_) => true,
-        }
     }
 }
 

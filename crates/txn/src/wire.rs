@@ -1,8 +1,7 @@
 //! The network encoding of a transaction's prepare message.
 //!
-//! A prepare that carries only operations to run uses the log's binary format (`prepared_part`),
-//! because decoding it from MessagePack would take longer than executing it. A prepare that carries
-//! computed values of keys uses MessagePack. The numbers below are field sizes in bytes.
+//! A prepare uses the log's binary format (`prepared_part`), because decoding it from MessagePack
+//! would take longer than executing it. The numbers below are field sizes in bytes.
 //!
 //! ```text
 //! | term, 8 | watched key count, 4 | watched keys .. | prepared part |
@@ -11,17 +10,15 @@
 //! ```
 
 use super::prepared_part::{self, PreparedPart};
-use crate::protocol::{LockRequest, Prepare, Prepared, TxnPart, Watched};
+use crate::protocol::{LockRequest, Prepare, TxnPart, Watched};
 use quorate_base::ids::{TableIndex, Term};
-use serde::de::value::SeqAccessDeserializer;
-use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
+use serde::{Deserializer, Serializer, de};
 use std::fmt;
 
 /// The value that encodes the absence of a term.
 const NO_TERM: u64 = u64::MAX;
 
-/// Encodes a prepare for the network. A prepare of operations normally uses the log's binary
-/// format, which is faster to decode than MessagePack.
+/// Encodes a prepare for the network.
 ///
 /// # Errors
 /// Returns any error of the serializer.
@@ -30,8 +27,7 @@ pub(crate) fn serialize<S: Serializer>(
     prepare: &Box<Prepare>,
     serializer: S,
 ) -> Result<S::Ok, S::Error> {
-    let Prepared::Part(part) = &prepare.work else { return prepare.serialize(serializer) };
-    let mut out = Vec::with_capacity(256);
+    let (part, mut out) = (&prepare.part, Vec::with_capacity(256));
     out.extend_from_slice(&prepare.term.map_or(NO_TERM, |term| term.0).to_le_bytes());
     out.extend_from_slice(&(part.watched.len() as u32).to_le_bytes());
     for Watched { table, key, version } in &part.watched {
@@ -51,7 +47,7 @@ pub(crate) fn serialize<S: Serializer>(
 pub(crate) fn deserialize<'de, D: Deserializer<'de>>(
     deserializer: D,
 ) -> Result<Box<Prepare>, D::Error> {
-    deserializer.deserialize_any(PrepareVisitor)
+    deserializer.deserialize_bytes(PrepareVisitor)
 }
 
 struct PrepareVisitor;
@@ -65,10 +61,6 @@ impl<'de> de::Visitor<'de> for PrepareVisitor {
 
     fn visit_bytes<E: de::Error>(self, bytes: &[u8]) -> Result<Box<Prepare>, E> {
         read(bytes).map(Box::new).ok_or_else(|| E::custom("malformed prepare"))
-    }
-
-    fn visit_seq<A: de::SeqAccess<'de>>(self, fields: A) -> Result<Box<Prepare>, A::Error> {
-        Prepare::deserialize(SeqAccessDeserializer::new(fields)).map(Box::new)
     }
 }
 
@@ -103,7 +95,7 @@ fn read(bytes: &[u8]) -> Option<Prepare> {
         voters: head.voters,
         checked: head.checked,
         term: (term != NO_TERM).then_some(Term(term)),
-        work: Prepared::Part(part),
+        part,
         done_below: head.done_below,
         is_direct: head.is_direct,
         is_move: head.is_move,
@@ -116,10 +108,9 @@ mod tests {
     use crate::protocol::{LockKey, ToPartition};
     use quorate_base::ids::{Age, Incarnation, Millis, NodeId, PartitionId, TxnId};
     use quorate_batch::{Batch, OpCode, OpHead};
-    use quorate_store::key_state::KeyState;
     use quorate_store::tables::Access;
 
-    fn prepare(work: Prepared, term: Option<Term>) -> ToPartition {
+    fn prepare(part: TxnPart, term: Option<Term>) -> ToPartition {
         let txn = TxnId { node: NodeId(2), incarnation: Incarnation(9), sequence: 4, attempt: 3 };
         ToPartition::Prepare(Box::new(Prepare {
             txn,
@@ -132,7 +123,7 @@ mod tests {
             synced: true,
             term,
             is_move: true,
-            work,
+            part,
             done_below: 2,
             is_direct: true,
         }))
@@ -150,18 +141,7 @@ mod tests {
 
     #[test]
     fn prepare_round_trips() {
-        let image = KeyState {
-            table: TableIndex::default(),
-            key: b"key".to_vec(),
-            held: None,
-            events: Vec::new(),
-        };
-        for sent in [
-            prepare(Prepared::Part(part()), None),
-            prepare(Prepared::Part(TxnPart::default()), Some(Term(8))),
-            prepare(Prepared::KeyStates(vec![image.clone()]), Some(Term(8))),
-            prepare(Prepared::Whole(part().batch, vec![image]), None),
-        ] {
+        for sent in [prepare(part(), None), prepare(TxnPart::default(), Some(Term(8)))] {
             let bytes = rmp_serde::to_vec(&sent).unwrap();
             assert_eq!(rmp_serde::from_slice::<ToPartition>(&bytes).unwrap(), sent);
         }
@@ -169,7 +149,7 @@ mod tests {
 
     #[test]
     fn corrupt_prepare_is_rejected_or_safe_to_read() {
-        let bytes = rmp_serde::to_vec(&prepare(Prepared::Part(part()), None)).unwrap();
+        let bytes = rmp_serde::to_vec(&prepare(part(), None)).unwrap();
         for at in 0..bytes.len() {
             assert!(rmp_serde::from_slice::<ToPartition>(&bytes[..at]).is_err());
             for flip in [0x01, 0x80, 0xff] {
@@ -178,10 +158,8 @@ mod tests {
                 let Ok(ToPartition::Prepare(prepare)) = rmp_serde::from_slice(&damaged) else {
                     continue;
                 };
-                if let Prepared::Part(part) = &prepare.work {
-                    part.batch.iter().for_each(|op| {
-                        assert!(op.args.iter().all(|arg| arg.len() <= bytes.len()));
-                    });
+                for op in prepare.part.batch.iter() {
+                    assert!(op.args.iter().all(|arg| arg.len() <= bytes.len()));
                 }
             }
         }

@@ -377,7 +377,7 @@ impl LocalCluster for Performer<'_> {
                         states = reads.into_iter().flat_map(|read| read.snapshots).collect();
                         coordinator.do_send(Proceed(
                             txn,
-                            NextStep::commit(Default::default(), Replies::default()),
+                            NextStep::Commit(Default::default(), Replies::default()),
                         ));
                     }
                     TxnEvent::Ended(result) => return Some((result, states)),

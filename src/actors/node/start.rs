@@ -43,6 +43,7 @@ use quorate_cluster::slots::SlotMap;
 use quorate_cluster::topology::Topology;
 use quorate_cluster::version;
 use quorate_commands::Redis;
+use quorate_commands::gather::Gather;
 use quorate_commands::node_query::ShutdownMode;
 use quorate_config::{Config, Limits, digest};
 use quorate_partition::{Partition, bucket as core};
@@ -592,11 +593,11 @@ impl StartupContext {
     /// Starts the actors that share a worker thread with a Bucket.
     fn start_worker(&self, worker: usize, incarnation: Incarnation, topology: &Topology) -> Worker {
         let (thread, NodeEnv { clock, failpoint, .. }) = (&self.layout.workers[worker], self.env);
-        let (hasher, wait) = (self.setup.hasher, self.lock_wait());
+        let (hasher, slot_map) = (self.setup.hasher, self.slot_maps[worker].clone());
+        let (gather, wait) = (Box::new(Gather { slot_map, hasher }), self.lock_wait());
         let mut transactions =
-            Transactions::new(self.id, incarnation, topology.view(), hasher, wait)
+            Transactions::new(self.id, incarnation, topology.view(), gather, wait)
                 .on_worker(worker as u8);
-        transactions.set_slot_map(self.slot_maps[worker].clone());
         coordinator::set_partitions(
             &mut transactions,
             topology.placement().clone(),

@@ -6,7 +6,6 @@
 
 use super::audit::{NOT_RECORDED, NOT_STARTED};
 use super::next::Barrier;
-use super::outcome::write_result;
 use super::{Session, catalog, cluster_mode, killed, place};
 use quorate_batch::refusal::Refusal;
 use quorate_commands::argv::Argv;
@@ -17,6 +16,7 @@ use quorate_commands::reply::Reply;
 use quorate_commands::spec::{COUNTS_KEYS, Spec};
 use quorate_commands::{is_replaced, refusal_text, session, spec};
 use quorate_pubsub::TopicKind;
+use quorate_scripting::attempts::KeyedRequest;
 use std::io;
 use tokio::time::Instant;
 
@@ -95,8 +95,8 @@ impl Session {
         Ok(())
     }
 
-    /// Executes a command's plan and appends its reply. Plans the command again if a split or merge
-    /// intervenes.
+    /// Executes a command's plan and appends its reply. Repeats a fan-out, such as `DBSIZE`, if a
+    /// split or merge has replaced one of its partitions.
     pub(super) async fn execute(
         &mut self,
         mut plan: Plan,
@@ -105,7 +105,7 @@ impl Session {
     ) -> io::Result<()> {
         let (start, begun) = (out.len(), Instant::now());
         loop {
-            let has_parts = matches!(plan, Plan::MultiPartition { .. } | Plan::FanOut { .. });
+            let has_parts = matches!(plan, Plan::FanOut { .. });
             self.execute_once(plan, argv, out).await?;
             let Some(spec) =
                 (has_parts && is_replaced(&out[start..]) && self.worker.may_plan_again(begun))
@@ -139,9 +139,13 @@ impl Session {
         // Rare commands are boxed, to keep this future small.
         match plan {
             Plan::One(head) => self.execute_one(head, argv.from(1), out).await?,
-            Plan::MultiPartition { work, layout } => {
-                let ended = self.coordinate(work).await?;
-                write_result(ended, &mut reply, |replies, reply| layout.merge(&replies, reply));
+            Plan::MultiPartition { work, .. } => {
+                let Some(spec) = spec::find(argv) else { unreachable!("the command was planned") };
+                let (table, resp3, parts) = (client.table, client.resp3, work.parts.len());
+                drop(work);
+                let command =
+                    KeyedRequest::Command { spec, args: argv.into(), table, resp3, layout: None };
+                reply.raw(&self.executor.commit(command, parts).await?);
             }
             Plan::FanOut { batches, layout } => self.fan_out(batches, layout, out).await?,
             Plan::Scan(mut scan) => {

@@ -8,7 +8,7 @@
 use super::executor::ReplyLimit;
 use super::guard::surely_passes;
 use super::input::Input;
-use super::outcome::{into_replies, stopping, write_result};
+use super::outcome::{into_replies, stopping};
 use super::request::UNCHARGED_BYTES_MAX;
 use super::retry::{execute_on_leader, send};
 use super::{Session, place};
@@ -27,6 +27,7 @@ use quorate_commands::is_replaced;
 use quorate_commands::pop_run::{PopRun, final_replies};
 use quorate_commands::reply::Reply;
 use quorate_commands::spec::{self, WRITE};
+use quorate_scripting::attempts::write_result;
 use quorate_transport::stream::HALF_CLOSE_GRACE;
 use quorate_txn::protocol::{TxnRequest, TxnResult};
 use std::future::poll_fn;

@@ -15,14 +15,14 @@
 use super::outcome::{into_replies, stopping};
 use super::retry::Retry;
 use super::statistics::Recorder;
-use super::under_locks::{Caller, Keyed, Merge, must_plan_again};
+use super::under_locks::{Caller, commit};
 use super::{killed, slowlog_args};
 use crate::actors::budgets::Share;
 use crate::actors::messages::coordinator::{Begin, Start};
 use crate::actors::messages::execute::Outcome;
 use crate::actors::submission::{Served, Slot, Submitted};
 use crate::actors::worker::{ClientEntry, WorkerState};
-use quorate_base::ids::{Now, PartitionId};
+use quorate_base::ids::{Now, PartitionId, TableIndex};
 use quorate_batch::admission::ClientAllowance;
 use quorate_batch::in_flight::{self, InFlight, op_keys, pipeline_key};
 use quorate_batch::machine::StateMachine;
@@ -35,6 +35,7 @@ use quorate_commands::client::Client;
 use quorate_commands::latency::SlowArgs;
 use quorate_commands::plan::ReplyLayout;
 use quorate_commands::spec::Spec;
+use quorate_scripting::attempts::{KeyedRequest, KeyedStep};
 use quorate_scripting::schedule::{self, Schedule};
 use quorate_scripting::transaction::Transaction;
 use quorate_store::tables::{Access, KeyHasher};
@@ -47,9 +48,6 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
-
-/// The initial capacity of a transaction's reply. A status or an integer fits.
-const SHORT_REPLY_BYTES: usize = 32;
 
 /// The maximum number of concurrent transactions per connection.
 pub(super) const TRANSACTIONS_MAX: usize = 128;
@@ -165,8 +163,7 @@ struct RunningTxn {
 
 /// The data from which a transaction's answer and statistics are built.
 struct TxnReplyInfo {
-    request: Keyed,
-    merge: Merge,
+    request: KeyedRequest,
     /// The start of the first attempt, once there has been one.
     begun: Option<Instant>,
 }
@@ -252,21 +249,21 @@ impl Executor {
         &Client { table, resp3, .. }: &Client,
     ) {
         self.worker.statistics.counters.borrow_mut().transactions += 1;
-        let request = Keyed::Command { spec, args: argv.into(), table, resp3 };
-        let merge = Merge::Command(layout, resp3);
+        let request =
+            KeyedRequest::Command { spec, args: argv.into(), table, resp3, layout: Some(layout) };
         self.round.push_transaction();
-        self.pending.push(Some((work, TxnReplyInfo { request, merge, begun: None })));
+        self.pending.push(Some((work, TxnReplyInfo { request, begun: None })));
     }
 
     /// Adds a `MULTI` that needs the commit protocol to the round.
     pub(super) fn add_transaction(&mut self, transaction: Transaction) {
-        let request = Keyed::Transaction(transaction);
-        match request.plan(&self.worker) {
-            Ok((work, merge)) => {
+        let mut request = KeyedRequest::Transaction(transaction, Vec::new());
+        match request.plan(&self.worker.setup.routing_context(TableIndex::default(), false)) {
+            KeyedStep::Submit(work) | KeyedStep::Resubmit(work, _) => {
                 self.round.push_transaction();
-                self.pending.push(Some((work, TxnReplyInfo { request, merge, begun: None })));
+                self.pending.push(Some((work, TxnReplyInfo { request, begun: None })));
             }
-            Err(answer) => {
+            KeyedStep::Answered(answer) => {
                 self.round.immediate().extend_from_slice(&answer);
                 self.round.end_immediate();
             }
@@ -349,6 +346,24 @@ impl Executor {
             // size.
             if replies.result(0) != OpResult::Deferred || replies.needed == 0 && batch.len() > 1 {
                 return Ok(replies);
+            }
+            allowance = Box::pin(self.admit(replies.needed)).await?;
+        }
+    }
+
+    /// Runs a request whose keys are known outside the round, and returns its answer. `parts` is the
+    /// number of partitions that share the client's allowance for replies.
+    pub(super) async fn commit(
+        &mut self,
+        mut request: KeyedRequest,
+        parts: usize,
+    ) -> io::Result<Vec<u8>> {
+        self.worker.statistics.counters.borrow_mut().transactions += 1;
+        let mut allowance = self.allowance.reply_per_part(parts);
+        loop {
+            let replies = commit(&mut request, (allowance, self.period()), &self.worker).await?;
+            if replies.needed == 0 {
+                return Ok(replies.bytes);
             }
             allowance = Box::pin(self.admit(replies.needed)).await?;
         }
@@ -665,23 +680,20 @@ impl Executor {
         ended: TxnResult,
         recorder: Recorder<'_>,
     ) {
-        if let TxnResult::Deferred(work, needed) = ended {
-            self.pending[number as usize] = Some((*work, txn));
-            return self.round.defer(number, needed);
-        }
-        let mut answer = Vec::with_capacity(SHORT_REPLY_BYTES);
-        if !must_plan_again(&ended, *txn.begun.get_or_insert(at), &self.worker) {
-            txn.merge.write(ended, &mut answer);
-        } else {
-            match txn.request.plan(&self.worker) {
-                Ok((work, merge)) => {
-                    self.pending[number as usize] = Some((work, TxnReplyInfo { merge, ..txn }));
-                    return self.begin(vec![number], 0);
-                }
-                Err(known) => answer = known,
+        let (worker, begun) = (&self.worker, *txn.begun.get_or_insert(at));
+        let place = worker.setup.routing_context(TableIndex::default(), false);
+        let answer = match txn.request.on_result(ended, &place, || worker.may_plan_again(begun)) {
+            KeyedStep::Answered(answer) => answer,
+            KeyedStep::Submit(work) => {
+                self.pending[number as usize] = Some((work, txn));
+                return self.begin(vec![number], 0);
             }
-        }
-        if let Keyed::Command { spec, args, .. } = &txn.request {
+            KeyedStep::Resubmit(work, needed) => {
+                self.pending[number as usize] = Some((work, txn));
+                return self.round.defer(number, needed);
+            }
+        };
+        if let KeyedRequest::Command { spec, args, .. } = &txn.request {
             self.worker.statistics.note_reply(Some(spec), &answer);
             recorder.command(&self.worker, spec, || slowlog_args(args.argv()), at);
         }

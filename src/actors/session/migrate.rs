@@ -14,7 +14,7 @@
 
 use super::persistence::{error_text, parse_reply};
 use super::retry::{execute_on_leader, send};
-use super::under_locks::Keyed;
+use super::under_locks::commit;
 use super::{Session, killed};
 use crate::actors::worker::WorkerState;
 use crate::net::listen::{TcpStream, dial};
@@ -31,6 +31,7 @@ use quorate_commands::reply::Reply;
 use quorate_commands::spec;
 use quorate_commands::transaction::{WatchedKeys, read_versions};
 use quorate_resp::{Value, encode_request};
+use quorate_scripting::attempts::KeyedRequest;
 use quorate_scripting::call::CallList;
 use quorate_scripting::transaction::{Step, Transaction, write_reply};
 use quorate_store::number::parse_int;
@@ -269,9 +270,9 @@ impl Source<'_> {
             }
         }
         let steps = Vec::from_iter(names.iter().map(|_| Step::Call));
-        let request =
-            Keyed::Transaction(Transaction { calls, watched: watched.watched().collect() });
-        let answer = request.run(0, self.period, self.worker).await.map_err(|_| STOPPING)?.bytes;
+        let transaction = Transaction { calls, watched: watched.watched().collect() };
+        let request = &mut KeyedRequest::Transaction(transaction, Vec::new());
+        let answer = commit(request, (0, self.period), self.worker).await.or(Err(STOPPING))?.bytes;
         let mut out = Vec::new();
         write_reply(&steps, &answer, &mut Vec::new(), &mut out);
         match parse_reply(&out) {

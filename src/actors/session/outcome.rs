@@ -4,14 +4,10 @@ use crate::actors::messages::execute::{Failure, Outcome};
 use quorate_base::ids::NodeId;
 use quorate_base::rules::{Rule, enabled};
 use quorate_batch::machine::StateMachine;
-use quorate_batch::refusal::Refusal;
 use quorate_batch::{Batch, Replies, round};
+use quorate_commands::Redis;
 use quorate_commands::reply::Reply;
-use quorate_commands::transaction::discarded;
-use quorate_commands::{Redis, refusal_text};
-use quorate_scripting::transaction;
 use quorate_store::tables::Access;
-use quorate_txn::protocol::TxnResult;
 use std::io;
 use tokio::sync::oneshot;
 
@@ -65,42 +61,4 @@ fn unknown(node: NodeId, access: Access, out: &mut Vec<u8>) {
             format!("UNKNOWN node {node} was lost during the write: it may have been applied")
         }
     });
-}
-
-/// Appends the answer of a `MULTI` that has not committed. Memory and cost limits produce
-/// `EXECABORT`.
-pub(super) fn write_failed_exec(ended: TxnResult, out: &mut Vec<u8>) {
-    match ended {
-        TxnResult::Changed => transaction::write_watch_failed(out),
-        TxnResult::Refused(
-            refusal @ (Refusal::OutOfMemory
-            | Refusal::MemoryAlarm
-            | Refusal::DiskAlarm
-            | Refusal::ReadOnly
-            | Refusal::Loading
-            | Refusal::Exhausted
-            | Refusal::CostLimit),
-        ) => Reply::new(out, false).error(&discarded(&refusal_text(&refusal))),
-        ended => write_result(ended, &mut Reply::new(out, false), |_, _| {}),
-    }
-}
-
-/// Writes the reply for a transaction's result. `done` builds it on success.
-pub(super) fn write_result(
-    ended: TxnResult,
-    reply: &mut Reply<'_>,
-    done: impl FnOnce(Vec<Replies>, &mut Reply<'_>),
-) {
-    match ended {
-        TxnResult::Done(replies) => done(replies, reply),
-        TxnResult::Changed => reply.nil_array(),
-        // A caller that sets an allowance handles this result itself.
-        TxnResult::Deferred(..) => reply.error(&refusal_text(&Refusal::ReplyBudgetExceeded)),
-        TxnResult::Refused(refusal) => {
-            let mut out = Vec::new();
-            Redis::refuse(&refusal, &mut out);
-            reply.raw(&out);
-        }
-        TxnResult::Unknown(_) => reply.raw(transaction::UNKNOWN),
-    }
 }

@@ -11,7 +11,7 @@
 //! operations of its batch wait for it in the same way.
 
 use super::outcome::into_replies;
-use super::under_locks::{Caller, Keyed};
+use super::under_locks::{Caller, commit};
 use crate::actors::messages::execute::Outcome;
 use crate::actors::worker::WorkerState;
 use quorate_base::ids::PartitionId;
@@ -26,6 +26,7 @@ use quorate_commands::argv::ArgvBuf;
 use quorate_commands::plan::{self, Plan};
 use quorate_commands::spec::Spec;
 use quorate_commands::{Redis, spec};
+use quorate_scripting::attempts::KeyedRequest;
 use quorate_scripting::call::is_call;
 use quorate_scripting::schedule::{is_declined, needs_time};
 use quorate_scripting::transaction::{is_transaction, names_keys};
@@ -220,7 +221,8 @@ impl Retry {
             replies.end();
             return Ok(replies);
         };
-        let command = Keyed::Command { spec, args, table: op.head.table, resp3: op.head.resp3 };
-        command.run(self.allowance, self.period, &self.worker).await
+        let OpHead { table, resp3, .. } = op.head;
+        let mut command = KeyedRequest::Command { spec, args, table, resp3, layout: None };
+        commit(&mut command, (self.allowance, self.period), &self.worker).await
     }
 }

@@ -5,18 +5,20 @@
 use crate::actors::long_scripts::{KILLED, PermitQueue, QUEUE_GRACE, log_busy, timed_out};
 use crate::actors::messages::coordinator::{BeginInteractive, Proceed, TxnEvent};
 use crate::actors::time_slice::{TimeSlice, await_long_slice, long_slice};
-use crate::actors::worker::{ScriptClient, ScriptTxnResult, Unanswered, WorkerState};
+use crate::actors::worker::{ScriptClient, ScriptTxnResult, WorkerState};
 use futures::future::join_all;
 use quorate_base::ids::{PartitionId, TableIndex, TxnId};
 use quorate_batch::Replies;
 use quorate_batch::refusal::Refusal;
 use quorate_batch::retry::{RetryBudget, WaitLimits};
 use quorate_cluster::presence::Period;
+use quorate_scripting::attempts::Unanswered;
 use quorate_scripting::batching::{
     CallGroup, GroupSplit, QueuedCall, ReadyBatch, TxnBatchId, split,
 };
 use quorate_scripting::call::CallList;
 use quorate_scripting::job::{CallProgress, CallResults, Job, JobMode, JobStep, LongCall};
+use quorate_scripting::run_time::JobTime;
 use quorate_txn::coordinator::{LockedRead, NextStep};
 use quorate_txn::protocol::{TxnPart, TxnResult, Watched};
 use std::collections::BTreeMap;
@@ -37,9 +39,6 @@ const FETCH_MAX: Duration = Duration::from_millis(250);
 
 /// A batch is split once one call has delayed the other calls, and held their keys, for this long.
 const SPLIT_AFTER: Duration = Duration::from_millis(250);
-
-/// A batch is also split once its calls have run for this long in total.
-const BATCH_TIME_MAX: Duration = Duration::from_secs(1);
 
 const STOPPING: TxnResult = TxnResult::Unknown(Refusal::Stopping);
 
@@ -101,7 +100,7 @@ async fn serve(worker: &Rc<WorkerState>, mut group: CallGroup<ScriptClient>) {
     let result = run(worker, calls, None, terms, &mut budget).await;
     group.clients.iter_mut().for_each(|one| one.client.budget = budget);
     let (answered, retried) = match &result {
-        Err(Unanswered::Ended(TxnResult::Refused(refusal))) => {
+        Err(Unanswered::Ended(TxnResult::Refused(refusal))) if *refusal != Refusal::Replaced => {
             let GroupSplit { retried, refused } = split(group, refusal, &worker.setup.slot_map);
             (refused, retried)
         }
@@ -139,7 +138,10 @@ pub(super) async fn run(
     let place = worker.setup.routing_context(TableIndex::default(), false);
     let (is_atomic, waits_together) = (watched.is_some(), terms.waits_together);
     let mut mode = JobMode { is_atomic, waits_together, may_guess: true };
-    let first_begun = Instant::now();
+    // The children of a split or merge do not know the versions of watched keys.
+    if watched.iter().flatten().any(|(id, _)| place.slot_map.is_replaced(*id)) {
+        return Err(Unanswered::Ended(TxnResult::Changed));
+    }
     loop {
         if !worker.router.gate.pass(terms.period).await {
             return Err(Unanswered::Ended(TxnResult::Refused(Refusal::Absent)));
@@ -163,8 +165,7 @@ pub(super) async fn run(
             event_sender: Some(sender),
             events,
             attempt: None,
-            spent: (0, Duration::ZERO),
-            spent_by_all: Duration::ZERO,
+            time: JobTime::default(),
         };
         let Err(ended) = driver.drive(parts).await else {
             worker.statistics.count_script_commands(driver.job.commands());
@@ -176,16 +177,10 @@ pub(super) async fn run(
         if let Some(home) = driver.home {
             return Err(Unanswered::Long(home));
         }
-        if *refusal == Refusal::Replaced && worker.may_plan_again(first_begun) {
-            match watched.iter().flatten().any(|(id, _)| place.slot_map.is_replaced(*id)) {
-                true => return Err(Unanswered::Ended(TxnResult::Changed)),
-                false => continue,
-            }
-        }
         budget.on_refused(refusal, begun.elapsed());
         // The transaction may have failed because of a predicted key that no call needs.
         let was_speculative = mode.may_guess && (has_predictions || driver.job.has_guessed());
-        if !was_speculative || driver.job.may_split() {
+        if !was_speculative || driver.job.may_split() || *refusal == Refusal::Replaced {
             return Err(Unanswered::Ended(ended));
         }
         predictions.borrow_mut().forget(&calls);
@@ -205,12 +200,7 @@ struct BatchDriver<'a> {
     event_sender: Option<mpsc::UnboundedSender<TxnEvent>>,
     events: mpsc::UnboundedReceiver<TxnEvent>,
     attempt: Option<TxnId>,
-    /// The index of the furthest call that has run, and its total time over all runs, which counts
-    /// against `limits.script_time`.
-    spent: (usize, Duration),
-    /// The total time of all runs of all calls. The batch is split when it reaches
-    /// `BATCH_TIME_MAX`.
-    spent_by_all: Duration,
+    time: JobTime,
 }
 
 impl BatchDriver<'_> {
@@ -219,7 +209,7 @@ impl BatchDriver<'_> {
         loop {
             let is_unfinished =
                 matches!(needs, JobStep::Keys(_) | JobStep::Yield | JobStep::MoreTime);
-            if is_unfinished && self.job.may_split() && self.spent_by_all >= BATCH_TIME_MAX {
+            if is_unfinished && self.job.may_split() && self.time.is_batch_late() {
                 needs = JobStep::Abort(Refusal::Busy);
             } else if matches!(needs, JobStep::MoreTime)
                 && self.terms.may_return
@@ -298,20 +288,10 @@ impl BatchDriver<'_> {
     /// Adds the time since `begun` to the current call, and stops the call if it has reached its
     /// time limit.
     fn spend(&mut self, begun: Instant, needs: JobStep) -> JobStep {
-        let (place, max) = (self.job.next_index(), self.worker.node.limits().script_time);
-        self.spent_by_all += begun.elapsed();
-        self.spent = match self.spent {
-            _ if matches!(needs, JobStep::Refresh) => (0, Duration::ZERO),
-            (furthest, _) if place > furthest => (place, Duration::ZERO),
-            (furthest, spent) => (furthest, spent + begun.elapsed()),
-        };
-        // After a restart, do not charge the accumulated time to an earlier, short call that is
-        // being rerun.
-        let is_rerun = place < self.spent.0 && !matches!(needs, JobStep::MoreTime);
-        if self.spent.1 < max || self.job.next_call().is_none() || is_rerun {
+        let (next, max) = (self.job.next_index(), self.worker.node.limits().script_time);
+        if !self.time.add(begun.elapsed(), next, &needs, max) || self.job.next_call().is_none() {
             return needs;
         }
-        self.spent.1 = Duration::ZERO;
         self.job.stop(timed_out(max));
         if matches!(needs, JobStep::MoreTime) { JobStep::Yield } else { needs }
     }
@@ -327,7 +307,7 @@ impl BatchDriver<'_> {
         let permit = tokio::select! {
             biased;
             events = self.events.recv() => return Err(events),
-            permit = timeout(wait_max, long.permit(self.spent.1, self.terms.queue)) => permit,
+            permit = timeout(wait_max, long.permit(self.time.of_call(), self.terms.queue)) => permit,
         };
         let Ok(Some(permit)) = permit else { return Ok(JobStep::Abort(Refusal::Busy)) };
         let run = LongCall::new(&self.job, &worker.scripts.evaluator.borrow());
@@ -335,7 +315,7 @@ impl BatchDriver<'_> {
             return Ok(JobStep::Abort(Refusal::Exhausted));
         };
         let (listed, since, mut is_busy) = (long.list(&call), Instant::now(), false);
-        let time_max = permit.time_max.min(script_time.saturating_sub(self.spent.1));
+        let time_max = permit.time_max.min(script_time.saturating_sub(self.time.of_call()));
         let ended = loop {
             tokio::select! {
                 biased;

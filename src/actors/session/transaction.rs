@@ -1,9 +1,7 @@
 //! The commands that control a connection's transaction: `MULTI`, `EXEC`, `DISCARD` and `WATCH`.
 
-use super::outcome::stopping;
 use super::retry::send;
-use super::{Session, State, node_query};
-use crate::actors::messages::coordinator::{Begin, Start};
+use super::{State, node_query};
 use crate::actors::worker::WorkerState;
 use quorate_batch::refusal::Refusal;
 use quorate_commands::argv::Argv;
@@ -11,25 +9,7 @@ use quorate_commands::refusal_text;
 use quorate_commands::reply::Reply;
 use quorate_commands::spec::{Control, NO_MULTI, Spec};
 use quorate_commands::transaction::Queue;
-use quorate_txn::protocol::{TxnRequest, TxnResult};
-use std::io;
-use tokio::sync::oneshot;
 use tokio::time::Instant;
-
-impl Session {
-    /// Runs a transaction on the Coordinator.
-    pub(super) async fn coordinate(&mut self, mut work: TxnRequest) -> io::Result<TxnResult> {
-        self.worker.hot_keys.sample_transaction(&work);
-        work.allowance = self.executor.allowance.reply_per_part(work.parts.len());
-        let period = self.executor.period();
-        let begin = async |work| {
-            let (ended, result) = oneshot::channel();
-            self.worker.router.coordinator.do_send(Begin(vec![Start { work, ended, period }]));
-            result.await.map_err(|_| stopping())
-        };
-        self.executor.transact(work, begin).await
-    }
-}
 
 /// Clears a client's watched keys, locally and at their partitions. If a request is lost, the
 /// partition expires the watch later.

@@ -2,17 +2,16 @@
 
 use super::setup::WorkerSetup;
 use crate::actors::long_scripts::{LongScripts, PermitQueue};
-use quorate_base::ids::PartitionId;
 use quorate_batch::retry::RetryBudget;
 use quorate_cluster::presence::Period;
 use quorate_commands::settings::Settings;
 use quorate_pubsub::WorkerId;
 use quorate_scripting::Evaluator;
+use quorate_scripting::attempts::Unanswered;
 use quorate_scripting::batching::{PredictedKeys, TxnBatcher};
 use quorate_scripting::cache::CatalogCache;
 use quorate_scripting::job::CallResults;
 use quorate_store::tables::KeyHasher;
-use quorate_txn::protocol::TxnResult;
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::sync::Arc;
@@ -22,16 +21,6 @@ use tokio::sync::{Semaphore, oneshot};
 
 /// The replies of script calls that ran under locks, or the reason why they have none.
 pub type ScriptTxnResult = Result<CallResults, Unanswered>;
-
-/// The reason why script calls under locks have no replies.
-#[derive(Clone, Debug)]
-pub enum Unanswered {
-    /// Their transaction has failed.
-    Ended(TxnResult),
-    /// They run long, and have used only this partition. They have had no effect, and should run
-    /// in place.
-    Long(PartitionId),
-}
 
 /// A client whose calls wait for a transaction.
 #[derive(Debug)]

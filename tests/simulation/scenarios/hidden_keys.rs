@@ -43,6 +43,25 @@ fn sort_pattern_sees_the_earlier_commands_of_its_transaction() {
     }
 }
 
+#[test]
+fn programs_see_their_own_swaps_of_tables() {
+    let swap = "EVAL return(redis.call('SWAPDB',0,1)) 0";
+    for partitions in [1, 12] {
+        Setup::new().with(&format!("partitions: {partitions}")).run(|cluster| {
+            let mut client = cluster.connect(2);
+            for swap in ["SWAPDB 0 1", swap] {
+                let fill = ["FLUSHALL", "SELECT 1", "MSET b 1 c 1", "SELECT 0", "SET a 0"];
+                assert_eq!(client.pipeline(&fill), ["OK"; 5]);
+                let lines = ["SET d 0", swap, "DBSIZE", "RENAME b e", "DEL c", "KEYS *", "INCR e"];
+                assert_eq!(client.exec(&lines), r#"[OK OK 2 OK 1 ["e"] 2]"#, "{swap}");
+                assert_eq!(client.pipeline(&["KEYS *", "GET e"]), [r#"["e"]"#, r#""2""#]);
+                assert_eq!(client.exec(&[swap, "FLUSHDB", swap, "DBSIZE"]), "[OK OK OK 1]");
+                assert_eq!(cluster.connect_to_table(3, 1).call("DBSIZE"), "0");
+            }
+        });
+    }
+}
+
 /// A transaction can gather 32,768 keys, so 16 locks for each key would be too many.
 #[test]
 fn sort_pattern_locks_only_the_tables_that_are_swapped() {

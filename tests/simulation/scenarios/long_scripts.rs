@@ -68,6 +68,24 @@ fn requests_for_the_whole_table_wait_for_a_long_script() {
 }
 
 #[test]
+fn request_for_the_whole_table_delays_no_other_key_and_is_not_starved() {
+    for request in ["DBSIZE", "FLUSHDB", "EVAL return(redis.call('DBSIZE')) 0"] {
+        setup().detects(Rule::PartitionLocksWaitApart).run(|cluster| {
+            let mut first = start(cluster, 1, INCREMENT, &[]);
+            let (mut whole, mut other) = (cluster.connect(2), cluster.connect(3));
+            whole.send(request);
+            let mut second = start(cluster, 1, "work(3000) return 2", &["later"]);
+            other.send("INCR other");
+            assert_eq!(other.reply_within(ms(30)).as_deref(), Some("1"), "{request}");
+            assert_eq!(first.reply(), "1");
+            let reply = whole.reply_within(ms(200));
+            assert!(matches!(reply.as_deref(), Some("2" | "OK")), "{request}: {reply:?}");
+            assert_eq!(second.reply(), "2");
+        });
+    }
+}
+
+#[test]
 fn long_script_that_scans_its_table_sees_its_own_writes_and_no_others() {
     setup().run(|cluster| {
         assert_eq!(cluster.call(1, "MSET a 1 b 2"), "OK");

@@ -151,15 +151,17 @@ pub(crate) fn growing_command<'a>(effect: &Op<'a>) -> Option<Op<'a>> {
     Some((effect.head.code == codes::GROWING_EFFECT).then(|| command(effect))??.1)
 }
 
-fn read_state(table: TableIndex, args: Args<'_>) -> Option<KeyState> {
-    let mut held = None;
-    if let Some((encoding, content)) = args.get(3).split_first() {
-        let encoding = Encoding::from_number(*encoding)?;
-        encoding.check(content).ok()?;
-        let expires = args.get(2).try_into().ok().map(|at| Millis(u64::from_le_bytes(at)));
-        held = Some(HeldValue { value: ValueBuf::Encoded(encoding, content.to_vec()), expires });
+/// Applies a `STATE` effect. A malformed one changes nothing.
+fn install_state(call: &mut Call<'_>, args: Args<'_>) {
+    let (key, events) = (call.tables.key(call.table, args.get(0)), args.get(1));
+    let Some((encoding, content)) = args.get(3).split_first() else {
+        let (key, events) = (key.name.to_vec(), events.to_vec());
+        return call.tables.install(KeyState { table: call.table, key, held: None, events });
+    };
+    let expires = args.get(2).try_into().ok().map(|at| Millis(u64::from_le_bytes(at)));
+    if let Some(encoding) = Encoding::from_number(*encoding) {
+        call.tables.install_encoded(key, (encoding, content, expires), events);
     }
-    Some(KeyState { table, key: args.get(0).to_vec(), held, events: args.get(1).to_vec() })
 }
 
 fn visit_effect_keys(table: TableIndex, args: Args<'_>, visit: &mut dyn FnMut(TableIndex, &[u8])) {
@@ -181,7 +183,7 @@ fn apply(call: &mut Call<'_>) -> CommandResult {
         if enabled(Rule::EffectsKeepTheirTimestamp) { timestamp } else { call.tables.now() };
     call.tables.begin(timestamp, Access::Write);
     if code == STATE {
-        read_state(call.table, args).into_iter().for_each(|one| call.tables.install(one));
+        install_state(call, args);
         return Ok(());
     }
     if code == POSTPONE {

@@ -243,11 +243,6 @@ impl Transactional for Redis {
             .is_some_and(|(spec, _)| spec.has(READS_CLOCK) || (spec.expiry)(op.args).is_some())
     }
 
-    fn swapped_tables(op: &Op<'_>) -> Option<[TableIndex; 2]> {
-        let table = |at| crate::argv::table_index(op.args.get(at)).ok();
-        (op.head.code == codes::SWAPDB).then(|| Some([table(0)?, table(1)?]))?
-    }
-
     fn has_failed(reply: &[u8]) -> bool {
         reply.first() == Some(&b'-')
     }

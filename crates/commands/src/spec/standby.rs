@@ -180,8 +180,6 @@ pub(super) fn record(
     header[..8].copy_from_slice(&now.0.to_le_bytes());
     let op = match change {
         CommittedWrite::Run(op) => op,
-        CommittedWrite::Install(state) if state.table == TableIndex::CATALOG => return,
-        CommittedWrite::Install(state) => return push_state(journal, state, now),
         CommittedWrite::Expire(table, key) => {
             return journal.push(head(EXPIRE, table), [&header, key]);
         }
@@ -242,7 +240,7 @@ fn record_keyless(
         codes::FLUSHALL => RangeChange::new(RangeAction::Clear, TableIndex::all()).push(journal),
         codes::FLUSHDB => RangeChange::new(RangeAction::Clear, [op.head.table]).push(journal),
         codes::SWAPDB => {
-            RangeChange::new(RangeAction::Swap, Redis::swapped_tables(op).unwrap_or_default())
+            RangeChange::new(RangeAction::Swap, crate::swapped_tables(op).unwrap_or_default())
                 .push(journal)
         }
         // The primary was once a standby itself.

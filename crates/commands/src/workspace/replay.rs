@@ -6,11 +6,7 @@
 //! command.
 
 use super::Workspace;
-use crate::codes;
 use crate::routing::RoutingContext;
-use crate::spec::effects;
-use quorate_batch::OpHead;
-use quorate_store::tables::{Access, KeyRef};
 use std::time::Duration;
 
 /// The estimated replay time up to which a script's effects are always logged unchanged. Slower
@@ -70,30 +66,16 @@ impl Workspace {
             return true;
         }
         let written = self.overlay.written();
-        let size = |key: KeyRef<'_>| {
-            key.name.len() + self.overlay.tables.keyspace.value_bytes(key.table, key.hash, key.name)
-        };
-        let bytes: usize = written.iter().map(|at| size(self.overlay.key(*at))).sum();
+        let bytes = self.state_bytes(written.iter().copied());
         let states_cost_more = bytes as u128 * STATE_NANOS_PER_BYTE > took.as_nanos();
-        let has_states = !self.is_direct && !self.emptied.contains(&true);
+        let has_states = !self.is_direct && !self.emptied.contains(&true) && self.swaps.is_none();
         if !has_states || states_cost_more || bytes > self.bytes_max / 2 {
             return took <= REPLAY_MAX;
         }
-        self.replaced = std::mem::take(&mut self.effects);
+        let earlier = std::mem::replace(&mut self.replaced, std::mem::take(&mut self.effects));
+        earlier.iter().for_each(|effect| self.replaced.push_op(&effect));
         self.changed = None;
-        let kind = self.kind.unwrap_or(codes::EFFECT);
-        for at in written {
-            let KeyRef { table, hash, name } = self.overlay.key(at);
-            let partition = place.slot_map.partition_of_key(table, name);
-            let head = OpHead { table, hash, ..OpHead::without_keys(kind, partition) };
-            let state = self.overlay.state(at, Access::Read);
-            effects::push_state(
-                &mut self.effects,
-                kind,
-                (head, self.overlay.timestamp(at)),
-                &state,
-            );
-        }
+        written.into_iter().for_each(|at| self.log_state(at, Vec::new(), place));
         self.replay = ReplayTime::default();
         true
     }

@@ -1,8 +1,9 @@
-//! Runs a script's multi-key commands.
+//! Runs a program's multi-key commands.
 //!
-//! A script's writes are logged as *effects*. Each must be replayable in one partition at one
-//! timestamp, but the script may have read its keys at different timestamps. The first matching row
-//! applies, except that `SORT .. STORE` with key patterns always uses the last:
+//! A program's writes are logged as *effects*. Each must be replayable in one partition at one
+//! timestamp, but the program may have read its keys at different timestamps. The first matching row
+//! applies. `SORT .. STORE` with key patterns always uses the last, and a command on a key whose
+//! [state](super::states) is logged skips the first two:
 //!
 //! | Case | Recorded effects |
 //! | --- | --- |
@@ -13,17 +14,15 @@
 
 use super::{AbortReason, Workspace};
 use crate::argv::ArgvBuf;
+use crate::blocking_plan;
 use crate::command::{BLOCKING, Data, Spec, Split};
 use crate::routing::RoutingContext;
-use crate::spec::{self, Redis, effects};
-use crate::{blocking_plan, codes};
+use crate::spec::{self, Redis};
 use quorate_base::ids::TableIndex;
 use quorate_batch::machine::{Answered, StateMachine, Transactional};
 use quorate_batch::source::KeySource;
 use quorate_batch::{Batch, Op, OpHead, Replies};
-use quorate_store::key_state::KeyState;
 use quorate_store::tables::{Access, KeyRef};
-use std::collections::BTreeMap;
 
 /// The keys of a command, as the numbers of their copies in the overlay.
 type Copies = Vec<usize>;
@@ -57,9 +56,10 @@ impl Workspace {
                 && place.slot_map.partition_of_key(table, name) == op.head.partition
         };
 
+        let may_replay = !keys.iter().any(|at| self.unlogged.contains_key(at));
         if spec.access() == Access::Read {
             self.run_across(spec, op, &keys, reply);
-        } else if let Split::PerKey(_) = data.split {
+        } else if may_replay && matches!(data.split, Split::PerKey(_)) {
             let may_have_changed = self.run_across(spec, op, &keys, reply);
             self.overlay.forget_absent(first_new);
             let mut piece = Batch::new();
@@ -71,18 +71,14 @@ impl Workspace {
                 piece.push(place.head(&data, key.name), args.iter().take(spec.keys.step as usize));
                 self.record_effect(&piece.op(0), self.overlay.timestamp(at))?;
             }
-        } else if keys.iter().all(is_together) && !Redis::has_dynamic_keys(op) {
+        } else if may_replay && keys.iter().all(is_together) && !Redis::has_dynamic_keys(op) {
             if self.run_across(spec, op, &keys, reply) && !keys.is_empty() {
                 self.record_effect(op, latest)?;
             }
         } else if has_invalid_timeout(spec, op)
             || !self.execute_in_steps(&data, op, place, source, reply)?
         {
-            self.overlay.tables.observers.record_events(true);
-            self.run_across(spec, op, &keys, reply);
-            let events = self.overlay.tables.observers.take_changed_keys();
-
-            self.record_states(op.head, events, place)?;
+            self.run_unlogged(spec, op, &keys, reply);
         }
         Ok(())
     }
@@ -131,7 +127,7 @@ impl Workspace {
     }
 
     /// Runs an operation at the latest timestamp among its keys.
-    fn run_across(
+    pub(super) fn run_across(
         &mut self,
         spec: &Spec,
         op: &Op<'_>,
@@ -184,31 +180,6 @@ impl Workspace {
             replies.end();
         }
         Ok(replies)
-    }
-
-    /// Records the states of the keys that a command has changed as effects, with their keyspace
-    /// events.
-    fn record_states(
-        &mut self,
-        head: OpHead,
-        changed: BTreeMap<(TableIndex, Vec<u8>), Vec<u8>>,
-        place: &RoutingContext<'_>,
-    ) -> Result<(), AbortReason> {
-        for ((table, name), events) in changed {
-            let hash = place.hasher.hash(&name);
-            let Some(copy) = self.overlay.find(KeyRef { table, hash, name: &name }) else {
-                continue;
-            };
-            let bytes = self.overlay.tables.keyspace.value_bytes(table, hash, &name);
-            if self.effects.encoded_len() + bytes > self.bytes_max {
-                return Err(AbortReason::LimitExceeded);
-            }
-            let state = KeyState { events, ..self.overlay.state(copy, Access::Read) };
-            let partition = place.slot_map.partition_of_key(table, &name);
-            let at = (OpHead { partition, table, hash, ..head }, self.overlay.timestamp(copy));
-            effects::push_state(&mut self.effects, self.kind.unwrap_or(codes::EFFECT), at, &state);
-        }
-        Ok(())
     }
 }
 

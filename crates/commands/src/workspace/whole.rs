@@ -1,4 +1,4 @@
-//! Runs a script's whole-database commands, such as `DBSIZE`, `KEYS` and `FLUSHDB`. These lock all
+//! Runs a program's whole-database commands, such as `DBSIZE`, `FLUSHDB` and `SWAPDB`. These lock all
 //! partitions of the database.
 //!
 //! If the script runs on copies, the partitions reply with their state from before it. This module
@@ -15,14 +15,16 @@ use crate::routing::RoutingContext;
 use crate::scan::{ClusterScan, page};
 use crate::server::flushes;
 use crate::spec::Redis;
+use crate::swapped_tables;
 use quorate_base::ids::{Millis, PartitionId, TableIndex};
 use quorate_batch::machine::Transactional;
 use quorate_batch::source::{KeyChange, KeySource, TableChanges};
-use quorate_batch::{Batch, OpCode, OpHead};
+use quorate_batch::{Batch, Op, OpCode, OpHead};
 use quorate_store::glob;
 use quorate_store::number::parse_int;
 use quorate_store::tables::{Access, KeyRef};
 use quorate_store::value::ValueType;
+use std::collections::BTreeSet;
 
 impl Workspace {
     pub(super) fn execute_whole(
@@ -41,6 +43,7 @@ impl Workspace {
                 self.flush(code, code == codes::FLUSHALL, place, source)?;
                 reply.ok();
             }
+            codes::SWAPDB => self.swap(spec, argv, place, source, out)?,
             codes::DBSIZE => {
                 let replies = read_partitions(all, code, &[], place, source)?;
                 let TableChanges { is_emptied, keys } = self.changes(place.table, None, source);
@@ -96,20 +99,63 @@ impl Workspace {
             true => place.slot_map.all_except(Default::default()),
             false => place.partitions().iter().collect(),
         };
-        let timestamps = open(partitions.iter().copied(), source)?;
-        // A flush applies to the copies, which a run on the source's own tables does not use.
-        if partitions.iter().any(|id| source.tables(*id).is_some()) {
-            return Err(AbortReason::MissingKey);
-        }
-        for (partition, timestamp) in partitions.into_iter().zip(timestamps) {
-            let mut flush = Batch::new();
-            flush.push(OpHead { table: place.table, ..OpHead::without_keys(code, partition) }, []);
-            self.record_effect(&flush.op(0), timestamp)?;
-            self.overlay.tables.begin(timestamp, Access::Write);
-        }
+        let mut flush = Batch::new();
+        flush.push(OpHead { table: place.table, ..OpHead::without_keys(code, PartitionId(0)) }, []);
+        self.record_everywhere(&flush.op(0), &partitions, place, source)?;
         for table in TableIndex::all().filter(|table| is_of_all || *table == place.table) {
             self.overlay.tables.clear(table);
             self.emptied[table.index()] = true;
+        }
+        Ok(())
+    }
+
+    fn swap(
+        &mut self,
+        spec: &Spec,
+        argv: Argv<'_>,
+        place: &RoutingContext<'_>,
+        source: &mut dyn KeySource,
+        out: &mut Vec<u8>,
+    ) -> Result<(), AbortReason> {
+        let mut swap = Batch::new();
+        swap.push(OpHead::without_keys(codes::SWAPDB, PartitionId(0)), argv.from(1));
+        let op = swap.op(0);
+        let Some([one, other]) = swapped_tables(&op) else {
+            // The command's handler reports the invalid argument.
+            self.run(spec, &op, Millis(0), out);
+            return Ok(());
+        };
+        // The tables share their partitions, unless one of them is closed.
+        let of = |table| place.slot_map.partitions_of(table).iter();
+        let partitions = Vec::from_iter(BTreeSet::from_iter(of(one).chain(of(other))));
+        let op = Op { head: OpHead { table: one, ..op.head }, ..op };
+        self.record_everywhere(&op, &partitions, place, source)?;
+        self.overlay.swap(one, other);
+        self.emptied.swap(one.index(), other.index());
+        self.swaps.get_or_insert_default().swap(one, other);
+        Reply::new(out, place.resp3).ok();
+        Ok(())
+    }
+
+    /// Locks whole partitions, and records a write as an effect in each. The caller must apply it to
+    /// the copies.
+    fn record_everywhere(
+        &mut self,
+        op: &Op<'_>,
+        partitions: &[PartitionId],
+        place: &RoutingContext<'_>,
+        source: &mut dyn KeySource,
+    ) -> Result<(), AbortReason> {
+        let timestamps = open(partitions.iter().copied(), source)?;
+        // A run on the source's own tables has no copies.
+        if partitions.iter().any(|id| source.tables(*id).is_some()) {
+            return Err(AbortReason::MissingKey);
+        }
+        // The earlier writes must precede this one in the log.
+        self.finish(place).map_err(|_| AbortReason::LimitExceeded)?;
+        for (&partition, timestamp) in partitions.iter().zip(timestamps) {
+            self.record_effect(&Op { head: OpHead { partition, ..op.head }, ..*op }, timestamp)?;
+            self.overlay.tables.begin(timestamp, Access::Write);
         }
         Ok(())
     }

@@ -9,7 +9,7 @@ use quorate_store::tables::Access;
 use quorate_testkit::rng::SeededRng;
 use quorate_txn::lock_queue::{self, LockQueue};
 use quorate_txn::protocol::{
-    Decide, Decision, FollowerRead, Lock, LockKey, LockRequest, Mode, Prepare, Prepared, ReadKind,
+    Decide, Decision, FollowerRead, Lock, LockKey, LockRequest, Mode, Prepare, ReadKind,
     ToCoordinator, TxnPart, Watched,
 };
 use std::collections::VecDeque;
@@ -372,7 +372,7 @@ fn prepare(txn: TxnId, part: TxnPart) -> ToPartition {
         checked: None,
         synced: false,
         term: None,
-        work: Prepared::Part(part),
+        part,
         done_below: 0,
         is_direct: false,
         is_move: false,

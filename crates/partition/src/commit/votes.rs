@@ -12,9 +12,7 @@ use quorate_batch::refusal::Refusal;
 use quorate_store::tables::Access;
 use quorate_txn::coordinator::{DECIDE_MAX_MS, PREPARING_MAX_MS};
 use quorate_txn::lock_requests::locks_for_part;
-use quorate_txn::protocol::{
-    LockKey, LockRequest, Prepare, Prepared, Ticket, ToCoordinator, Watched,
-};
+use quorate_txn::protocol::{LockKey, LockRequest, Prepare, Ticket, ToCoordinator};
 
 /// The upper bound in ms between the last confirmed contact on a prepare's link and the time at
 /// which the prepare acquires its locks.
@@ -72,19 +70,13 @@ impl Leader {
             // The locks were lost, so the keys may have changed since the transaction's timestamp.
             return cx.vote(txn, None);
         }
-        let lock_requests = match &prepare.work {
-            Prepared::Part(part) => locks_for_part::<M>(part),
-            // A prepare with computed key values is valid only after a `Lock`.
-            Prepared::KeyStates(_) | Prepared::Whole(..) => {
-                cx.vote(txn, None);
-                return;
-            }
-        };
+        let lock_requests = locks_for_part::<M>(&prepare.part);
         if self.locks.conflict(txn, &lock_requests) {
             let (age, waiting) = (prepare.age, WaitingRequest::Prepare(prepare, cx.now.mono));
             return self.locks.queue(ticket, age, lock_requests, waiting, cx.effects);
         }
-        if prepare.is_single_partition() && watched(&prepare).is_empty() && !may_finish(txn, cx) {
+        if prepare.is_single_partition() && prepare.part.watched.is_empty() && !may_finish(txn, cx)
+        {
             self.propose_prepare(prepare, None, &lock_requests, cx);
             return;
         }
@@ -111,9 +103,9 @@ impl Leader {
     /// yet.
     fn prepare<M: StateMachine>(&mut self, prepare: Box<Prepare>, cx: &mut CommitContext<'_, M>) {
         let timestamp = cx.local.timestamp(cx.now);
-        let is_settled = watched(&prepare).is_empty()
+        let is_settled = prepare.part.watched.is_empty()
             || cx.local.kind.executes_ahead()
-                && cx.local.replica.engine.is_unchanged(watched(&prepare), timestamp);
+                && cx.local.replica.engine.is_unchanged(&prepare.part.watched, timestamp);
         match is_settled {
             true => self.log_intent(prepare, cx),
             false => self.when_applied(Deferred::Prepare, prepare, cx),
@@ -140,7 +132,7 @@ impl Leader {
         }
         // A backup would have to start again, whereas a split or merge can wait.
         if cx.local.replica.tables().backups.is_running()
-            && matches!(&prepare.work, Prepared::Part(part) if part.batch.heads().any(|head| M::seals(head.code)))
+            && prepare.part.batch.heads().any(|head| M::seals(head.code))
         {
             self.release(txn, cx);
             return cx.reply(txn, ToCoordinator::Rejected { txn, refusal: Refusal::Locked });
@@ -150,10 +142,10 @@ impl Leader {
             let expiring = ToCoordinator::Expiring { txn };
             return cx.reply(txn, expiring);
         }
-        let has_timestamp = prepare.checked.is_some() || !watched(&prepare).is_empty();
+        let has_timestamp = prepare.checked.is_some() || !prepare.part.watched.is_empty();
         let checked = has_timestamp.then(|| cx.local.timestamp_for(prepare.checked, cx.now));
         if checked.is_some_and(|timestamp| {
-            !cx.local.replica.engine.is_unchanged(watched(&prepare), timestamp)
+            !cx.local.replica.engine.is_unchanged(&prepare.part.watched, timestamp)
         }) {
             return self.report_watch_changed(txn, cx);
         }
@@ -190,7 +182,7 @@ impl Leader {
         prepare: &Prepare,
         cx: &mut CommitContext<'_, M>,
     ) -> bool {
-        let Prepared::Part(part) = &prepare.work else { return false };
+        let part = &prepare.part;
         if prepare.checked.is_some() || prepare.participants.len() < 2 {
             return false;
         }
@@ -229,7 +221,7 @@ impl Leader {
         prepare.checked = checked;
         let rejected = |refusal| ToCoordinator::Rejected { txn, refusal };
         if cx.local.replica.tables().restrictions.limit_clients()
-            && let Some(refusal) = cx.local.restrict_prepare(&prepare.work)
+            && let Some(refusal) = cx.local.restrict_prepare(&prepare.part)
         {
             cx.reply(txn, rejected(refusal));
             return false;
@@ -266,11 +258,4 @@ impl Leader {
 /// Returns whether an uncommitted mutation may finish an attempt of the transaction.
 fn may_finish<M>(txn: TxnId, cx: &CommitContext<'_, M>) -> bool {
     cx.local.kind.pipeline().is_some_and(|pipeline| pipeline.may_finish(txn))
-}
-
-fn watched(prepare: &Prepare) -> &[Watched] {
-    match &prepare.work {
-        Prepared::Part(part) => &part.watched,
-        Prepared::KeyStates(_) | Prepared::Whole(..) => &[],
-    }
 }

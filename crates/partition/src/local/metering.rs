@@ -24,10 +24,9 @@ use quorate_base::meter::{self, ReplyReservation, Work};
 use quorate_batch::machine::{Scope, StateMachine, TXN_COST_MAX, covers_partition, value_bytes};
 use quorate_batch::refusal::Refusal;
 use quorate_batch::{Batch, Op, Replies};
-use quorate_store::key_state::KeyState;
 use quorate_store::tables::{Savepoint, TableSizes};
 use quorate_txn::prepared_part::PrepareHead;
-use quorate_txn::protocol::{Prepare, Prepared};
+use quorate_txn::protocol::Prepare;
 
 /// The most bytes that the operations of a prepare may touch without a dry run.
 const LIGHT_PART_BYTES_MAX: usize = 32 << 10;
@@ -118,12 +117,11 @@ impl<M: StateMachine> LocalReplica<M> {
     pub(super) fn run_part_measured(
         &mut self,
         prepare: &Prepare,
-        ops: &Batch,
         timestamp: Millis,
     ) -> Result<Replies, Refusal> {
-        let (budget, mut replies) = (self.budget, Replies::default());
+        let (budget, ops, mut replies) = (self.budget, &prepare.part.batch, Replies::default());
         // A script's effects may build values although they are exempt from `maxmemory`.
-        let sent = added_bytes::<M>(prepare, ops);
+        let sent = added_bytes::<M>(prepare);
         let work = if sent.is_none() && prepare.term.is_none() { Work::Edit } else { Work::Write };
         self.attempt(&budget, (work, sent), |replica| {
             replies = replica
@@ -190,30 +188,22 @@ impl<M: StateMachine> LocalReplica<M> {
         prepare: &Prepare,
         timestamp: Millis,
     ) -> Result<bool, Refusal> {
-        let mut reply = ReplyReservation::default();
-        let (growth, sent) = match &prepare.work {
-            Prepared::Part(part) if !self.needs_dry_run(&part.batch) => return Ok(true),
-            Prepared::Part(part) => {
-                let since = prepare.checked.unwrap_or(timestamp);
-                let measured =
-                    meter::run(|| self.replica.engine.measure(part.batch.as_batch_ref(), since))?;
-                let (growth, reply_bytes) = measured.map_err(|_| Refusal::CostLimit)?;
-                reply = ReplyReservation::new(reply_bytes)?;
-                if prepare.voters > 0
-                    && prepare.term.is_none()
-                    && reply_bytes * prepare.participants.len()
-                        > limit(TXN_COST_MAX, 64 << 10).min(meter::grant())
-                {
-                    return Ok(false);
-                }
-                (growth, added_bytes::<M>(prepare, &part.batch))
-            }
-            Prepared::KeyStates(states) | Prepared::Whole(_, states) => {
-                let adds = !prepare.is_move && states.iter().any(|state| state.held.is_some());
-                (self.growth_of(states, prepare.is_move)?, adds.then_some(0))
-            }
-        };
-        self.budget.admit(&growth, sent)?;
+        let ops = &prepare.part.batch;
+        if !self.needs_dry_run(ops) {
+            return Ok(true);
+        }
+        let since = prepare.checked.unwrap_or(timestamp);
+        let measured = meter::run(|| self.replica.engine.measure(ops.as_batch_ref(), since))?;
+        let (growth, reply_bytes) = measured.map_err(|_| Refusal::CostLimit)?;
+        let reply = ReplyReservation::new(reply_bytes)?;
+        if prepare.voters > 0
+            && prepare.term.is_none()
+            && reply_bytes * prepare.participants.len()
+                > limit(TXN_COST_MAX, 64 << 10).min(meter::grant())
+        {
+            return Ok(false);
+        }
+        self.budget.admit(&growth, added_bytes::<M>(prepare))?;
         self.promise(Some(prepare.txn), growth, reply);
         Ok(true)
     }
@@ -251,17 +241,6 @@ impl<M: StateMachine> LocalReplica<M> {
                 || ops.iter().map(touched).sum::<usize>() > LIGHT_PART_BYTES_MAX)
     }
 
-    /// Returns the growth from replacing keys by these states.
-    fn growth_of(&self, states: &[KeyState], is_move: bool) -> Result<TableSizes, Refusal> {
-        let (keyspace, mut growth) = (&self.replica.tables().keyspace, TableSizes::default());
-        for KeyState { table, key, held, .. } in states {
-            let bytes = held.as_ref().map_or(0, |held| held.value.bytes());
-            growth.add(*table, bytes as isize - keyspace.value_bytes_of(*table, key) as isize);
-        }
-        let mut written = states.iter().filter(|state| state.held.is_some() && !is_move);
-        written.find_map(|state| self.budget.refusal(state.table)).map_or(Ok(growth), Err)
-    }
-
     /// Records the growth of the mutation that is proposed next.
     pub(crate) fn promise(
         &mut self,
@@ -290,6 +269,7 @@ impl<M: StateMachine> LocalReplica<M> {
 }
 
 /// Returns the size of a prepare's operations in bytes, if they add data.
-fn added_bytes<M: StateMachine>(prepare: &Prepare, ops: &Batch) -> Option<usize> {
+fn added_bytes<M: StateMachine>(prepare: &Prepare) -> Option<usize> {
+    let ops = &prepare.part.batch;
     (!prepare.is_move && ops.heads().any(|head| M::grows(head.code))).then(|| ops.bytes())
 }

@@ -12,7 +12,9 @@
 //! ```
 //!
 //! Each script also holds an explicit lock on a key that nobody else uses. A request for the whole
-//! partition thus waits for the script without looking at its set.
+//! partition, such as `DBSIZE`, thus waits for the script without looking at its set. It waits
+//! outside the lock manager's queue, so that other keys stay available. No further script starts
+//! meanwhile, or the request might wait for ever.
 //!
 //! In wound-wait, a script is older than every transaction. It has no Coordinator that could act
 //! on a wound, and repeating it costs the most. Among scripts, the one that began first wins.
@@ -191,7 +193,9 @@ impl Locks {
         for younger in wounded.into_iter().filter(|_| enabled(Rule::OlderScriptsWound)) {
             self.release(younger, effects);
         }
-        if self.waiting(txn).is_some() {
+        let is_new = self.scripts.0.iter().any(|own| own.txn == txn && own.explicit.is_empty());
+        let is_whole_wanted = !self.behind_scripts.is_empty() || self.table.has_whole_waiter();
+        if self.waiting(txn).is_some() || is_new && is_whole_wanted {
             return Ok(false);
         }
         let is_free = !self.conflict(txn, &missing);
@@ -200,6 +204,20 @@ impl Locks {
             false => self.queue(ticket, age_of(txn), missing, WaitingRequest::Script(txn), effects),
         }
         Ok(is_free)
+    }
+
+    /// Returns whether a request needs the whole partition, and a long script other than its `owner`
+    /// blocks it.
+    pub(super) fn is_whole_behind_script(
+        &self,
+        owner: Option<TxnId>,
+        requests: &[LockRequest],
+    ) -> bool {
+        let mut others = self.scripts.0.iter().filter(|script| Some(script.txn) != owner);
+        others.any(|script| {
+            let mut whole = requests.iter().filter(|request| request.key == LockKey::Whole);
+            whole.any(|request| self.table.is_blocked_by(script.txn, request))
+        }) && enabled(Rule::PartitionLocksWaitApart)
     }
 
     /// Aborts all long scripts. Each notices in its next turn.

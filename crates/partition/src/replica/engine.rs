@@ -5,7 +5,7 @@
 //! log. For example, `INCR a` inside a transaction may run twice: in a dry run that computes its reply
 //! and is undone, and again after the commit. The caller must check the locks.
 
-use super::intents::{Write, Writes};
+use super::intents::Writes;
 use super::replace_reply;
 use crate::prefetch::prefetch;
 use quorate_base::ids::{Incarnation, Millis, TableIndex, TxnId};
@@ -23,7 +23,7 @@ use quorate_store::tables::{Access, Expiries, KeyHasher, TableSizes, Tables};
 use quorate_store::waiters::{Waiter, Waiters};
 use quorate_store::watches::Watches;
 use quorate_txn::prepared_part::PrepareHead;
-use quorate_txn::protocol::{LockKey, LockRequest, Mode, Prepare, Prepared, Watched};
+use quorate_txn::protocol::{LockKey, LockRequest, Mode, Watched};
 use std::marker::PhantomData;
 
 /// The number of operations whose items are prefetched together. It is large enough for cache
@@ -281,17 +281,8 @@ impl<M: StateMachine> Engine<M> {
         }
     }
 
-    /// Runs the writes of a transaction that has no other participant.
-    pub(crate) fn run_alone(&mut self, prepare: Prepare, timestamp: Millis) {
-        let since = prepare.checked.unwrap_or(timestamp);
-        match prepare.work {
-            Prepared::Part(part) => self.run_writes(part.batch.as_batch_ref(), since),
-            work => self.write(Writes::Outcome(Write::all_of(work)), since),
-        }
-    }
-
-    /// Like [`Engine::run_alone`], at a leader that needs the replies and can still undo the
-    /// writes.
+    /// Runs a transaction that has no other participant, at a leader that needs the replies and can
+    /// still undo the writes.
     pub(crate) fn run_ops_alone(
         &mut self,
         head: PrepareHead,
@@ -329,10 +320,7 @@ impl<M: StateMachine> Engine<M> {
     }
 
     pub(super) fn write_and_reply(&mut self, writes: Writes, since: Millis) -> Replies {
-        let Writes::Part(bytes) = writes else {
-            self.write(writes, since);
-            return Replies::default();
-        };
+        let Writes::Part(bytes) = writes else { return Replies::default() };
         self.with_ops(&bytes, |engine, ops| engine.run_and_reply(ops, since))
     }
 
@@ -396,25 +384,8 @@ impl<M: StateMachine> Engine<M> {
     /// Applies committed writes at the timestamp of their prepare, because replicas reach the
     /// commit at different times.
     pub(super) fn write(&mut self, writes: Writes, since: Millis) {
-        match writes {
-            Writes::Part(bytes) => {
-                self.with_ops(&bytes, |engine, ops| engine.run_writes(ops, since));
-            }
-            Writes::Outcome(writes) => {
-                for write in writes {
-                    match write {
-                        Write::State(image) if self.journal.is_some() => {
-                            self.record(CommittedWrite::Install(&image), since)
-                        }
-                        Write::State(image) => {
-                            self.tables.begin(since, Access::Write);
-                            self.tables.install(image);
-                        }
-                        Write::Run(batch) => self.run_writes(batch.as_batch_ref(), since),
-                    }
-                }
-            }
-            Writes::Applied => {}
+        if let Writes::Part(bytes) = writes {
+            self.with_ops(&bytes, |engine, ops| engine.run_writes(ops, since));
         }
     }
 }

@@ -2,11 +2,9 @@
 
 use quorate_base::ids::{Age, Incarnation, Millis, PartitionId, TableIndex};
 use quorate_base::rules::{Rule, enabled};
-use quorate_batch::Batch;
 use quorate_store::events::KeyEvent;
-use quorate_store::key_state::KeyState;
 use quorate_txn::prepared_part::PackedLockRequests;
-use quorate_txn::protocol::{LockRequest, Participants, Prepared};
+use quorate_txn::protocol::{LockRequest, Participants};
 use serde::{Deserialize, Serialize};
 
 /// The uncommitted writes of a prepared transaction, and the keys that it keeps locked.
@@ -50,32 +48,8 @@ pub(super) enum Writes {
     /// The encoded operations of a transaction part. They run at the timestamp of the prepare.
     /// Their keys are locked in between, so the result is the same as if they had run then.
     Part(#[serde(with = "serde_bytes")] Box<[u8]>),
-    /// The writes that the Coordinator computed in a read-modify-write transaction: new key states,
-    /// and any whole-partition operations.
-    Outcome(Vec<Write>),
     /// No writes remain: the intent is committed and already applied to the tables.
     Applied,
-}
-
-#[derive(Debug, Serialize, Deserialize)]
-pub(super) enum Write {
-    State(KeyState),
-    /// Operations on the whole partition. They run at commit time, because their effect cannot be
-    /// expressed as a few key values.
-    Run(Box<Batch>),
-}
-
-impl Write {
-    /// Returns the writes of a prepare, in order.
-    pub(super) fn all_of(work: Prepared) -> Vec<Write> {
-        let (batch, images) = match work {
-            Prepared::Part(part) => (Some(part.batch), Vec::new()),
-            Prepared::KeyStates(images) => (None, images),
-            Prepared::Whole(batch, images) => (Some(batch), images),
-        };
-        let runs = batch.into_iter().map(|batch| Write::Run(Box::new(batch)));
-        runs.chain(images.into_iter().map(Write::State)).collect()
-    }
 }
 
 impl Intent {

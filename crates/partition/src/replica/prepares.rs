@@ -2,7 +2,7 @@
 //! the engine.
 
 use super::engine::{Engine, PREFETCHED_OPS, is_keyed, too_large_replies};
-use super::intents::{Intent, Write, Writes};
+use super::intents::{Intent, Writes};
 use super::{Applied, Outcome, Replica};
 use quorate_base::ids::{Millis, PartitionId, TxnId};
 use quorate_base::rules::{Rule, enabled};
@@ -11,37 +11,20 @@ use quorate_batch::machine::{CostLimit, StateMachine, constant_replies};
 use quorate_batch::{BatchRef, Replies};
 use quorate_store::events::TxnStage;
 use quorate_txn::prepared_part::{LockRequests, PackedLockRequests, PrepareHead};
-use quorate_txn::protocol::{Decision, LockRequest, Participants, Prepare, Prepared, TxnStatus};
+use quorate_txn::protocol::{Decision, LockRequest, Participants, Prepare, TxnStatus};
 use smallvec::SmallVec;
 
 impl<M: StateMachine> Replica<M> {
-    /// Turns a prepare into an intent, or commits it at once if this partition is the only
-    /// participant and a voter. Returns `Refused` if the attempt has finished or another intent
-    /// conflicts.
+    /// Like [`Replica::prepare_part`], for a prepare that was not read from a log entry.
     pub(super) fn prepare(&mut self, prepare: Prepare, lock_requests: &[LockRequest]) -> Applied {
-        let head = PrepareHead::from(&prepare);
+        let (head, mut bytes) = (PrepareHead::from(&prepare), Vec::new());
         let lock_requests = PackedLockRequests::of(lock_requests);
-        let writes = match prepare.work {
-            Prepared::Part(part) => {
-                let mut bytes = Vec::new();
-                part.batch.encode(&mut bytes);
-                let participants = prepare.participants.into_iter();
-                let ops = (part.batch.as_batch_ref(), &bytes[..]);
-                return self.prepare_part(head, participants, lock_requests.borrow(), ops, true);
-            }
-            computed => Write::all_of(computed),
-        };
-        if self.txns.intents().contains_key(&head.txn) {
-            return Applied::Voted(Replies::default());
-        }
-        if !self.may_prepare(head, lock_requests.borrow()) {
-            return Applied::Refused;
-        }
-        self.store_intent(head, prepare.participants, lock_requests, Writes::Outcome(writes));
-        Applied::Voted(Replies::default())
+        prepare.part.batch.encode(&mut bytes);
+        let ops = (prepare.part.batch.as_batch_ref(), &bytes[..]);
+        self.prepare_part(head, prepare.participants.into_iter(), lock_requests.borrow(), ops, true)
     }
 
-    /// Turns a transaction part made of operations into an intent, or commits it at once if this
+    /// Turns a transaction part into an intent, or commits it at once if this
     /// partition is the only participant and a voter. Returns `Refused` if the attempt has finished
     /// or another intent conflicts.
     ///
@@ -116,7 +99,7 @@ impl<M: StateMachine> Replica<M> {
             Writes::Part(bytes) => {
                 Some((EncodedOps::read(bytes, 0)?.to_batch().ok()?, intent.since))
             }
-            Writes::Outcome(_) | Writes::Applied => None,
+            Writes::Applied => None,
         });
         let Some((batch, since)) = part else { return Replies::default() };
         self.engine

@@ -11,7 +11,7 @@ use quorate_batch::{Batch, OpCode, OpHead, OpResult};
 use quorate_commands::{Redis, seal};
 use quorate_testkit::rng::SeededRng;
 use quorate_txn::protocol::LockKey;
-use quorate_txn::protocol::{Lock, Mode, Prepared, ToPartition, TxnPart};
+use quorate_txn::protocol::{Lock, Mode, ToPartition, TxnPart};
 use std::collections::BTreeSet;
 
 pub(crate) const ID: PartitionId = PartitionId(3);
@@ -141,7 +141,7 @@ impl LogGenerator {
             checked: None,
             synced: false,
             term: None,
-            work: Prepared::Part(TxnPart { batch, ..TxnPart::default() }),
+            part: TxnPart::from(batch),
             done_below: self.sequence.saturating_sub(20 + self.rng.range(0..20)),
             is_direct: false,
             is_move: false,
@@ -285,7 +285,7 @@ fn part(batch: Batch, sequence: u64, done_below: u64) -> (Prepare, Vec<LockReque
         checked: None,
         synced: false,
         term: None,
-        work: Prepared::Part(TxnPart { batch, ..TxnPart::default() }),
+        part: TxnPart::from(batch),
         done_below,
         is_direct: false,
         is_move: false,
@@ -552,7 +552,6 @@ fn unknown_operation_from_a_peer_is_detected_before_logging() {
     unknown.push(OpHead { code: OpCode(9_999), ..known.head(0) }, []);
     for (batch, expected) in [(known, true), (unknown, false)] {
         let (prepare, _) = part(batch.clone(), 1, 0);
-        let whole = Prepare { work: Prepared::Whole(batch.clone(), vec![]), ..prepare.clone() };
         let lock = Lock {
             txn: prepare.txn,
             age: prepare.age,
@@ -562,11 +561,8 @@ fn unknown_operation_from_a_peer_is_detected_before_logging() {
             pinned: None,
             allowance: 0,
         };
-        for message in [
-            ToPartition::Prepare(Box::new(prepare)),
-            ToPartition::Prepare(Box::new(whole)),
-            ToPartition::Lock(Box::new(lock)),
-        ] {
+        for message in [ToPartition::Prepare(Box::new(prepare)), ToPartition::Lock(Box::new(lock))]
+        {
             assert_eq!(message.is_known::<Redis>(), expected, "{message:?}");
         }
     }

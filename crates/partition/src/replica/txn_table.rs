@@ -15,7 +15,7 @@
 
 use super::Applied;
 use super::finished::{CoordinatorHistory, FinishedTxns};
-use super::intents::{Intent, Write, Writes};
+use super::intents::{Intent, Writes};
 use super::locked::LockedHashes;
 use super::outcomes::{Outcome, Outcomes};
 use quorate_base::error::Damaged;
@@ -252,10 +252,6 @@ impl TxnTable {
                 ops.is_some_and(|ops| M::knows_all(ops.heads(0, ops.len())))
             }
             Writes::Applied => true,
-            Writes::Outcome(writes) => writes.iter().all(|write| match write {
-                Write::State(_) => true,
-                Write::Run(batch) => M::knows_all(batch.heads()),
-            }),
         };
         if !known || self.intents.contains_key(&txn) {
             return Err(Damaged(format!("invalid or duplicate intent of {txn}")));

@@ -1,8 +1,8 @@
 //! The overlay: a scratch store in which commands run on copies of keys, and leave the originals
 //! unchanged.
 //!
-//! It serves scripts, and the commands that a Coordinator evaluates on keys from several
-//! partitions. The copy of a large collection shares its memory with the original.
+//! It serves scripts, and commands whose keys are in several partitions. The copy of a large
+//! collection shares its memory with the original.
 //!
 //! Each copy has the timestamp at which its partition read it, and expires by that timestamp. The
 //! timestamps may differ, for example because of clock skew.
@@ -124,6 +124,17 @@ impl Overlay {
         }
         self.copies.truncate(kept);
         self.names.truncate(end);
+    }
+
+    /// Exchanges the copies of two tables.
+    pub fn swap(&mut self, one: TableIndex, other: TableIndex) {
+        self.tables.keyspace.swap(one, other);
+        self.inserted.0.swap(one.index(), other.index());
+        for KeyCopy { table, .. } in &mut self.copies {
+            if *table == one || *table == other {
+                *table = if *table == one { other } else { one };
+            }
+        }
     }
 
     /// Returns whether the key of a copy existed when it was copied.

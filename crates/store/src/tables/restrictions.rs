@@ -107,9 +107,6 @@ impl Restrictions {
 
 /// Returns the number of the latest split or merge attempt that sealed the partition or was
 /// cancelled, or 0 if there is none. Also returns the time of the seal, if any.
-///
-/// A seal must use this instead of [`Restrictions`], because its vote comes from a dry run on an
-/// [overlay](super::Overlay), which gets a copy of the item but does not decode it.
 pub(super) fn latest_attempt(keyspace: &Keyspace) -> (u64, Option<Millis>) {
     let (numbers, _) = content(keyspace, SEAL_KEY).as_chunks();
     let number = |at: usize| numbers.get(at).copied().map(u64::from_le_bytes);

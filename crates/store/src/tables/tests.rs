@@ -743,3 +743,63 @@ fn clone_counts_in_full_once_its_original_is_deleted() {
         assert_eq!(tables.set(key).unwrap().len(), 20_000);
     }
 }
+
+/// An edit of up to 8 members saves them one by one. A larger edit continues with a clone.
+#[test]
+fn edits_of_large_collections_are_undone_whatever_their_size() {
+    let mut tables = Tables::new(KeyHasher::new(1));
+    let [hash, set, scored] =
+        [&b"hash"[..], b"set", b"scored"].map(|key| tables.key(index(0), key));
+    // Overwrites, adds and removes members. The first one changes twice.
+    let edit = |tables: &mut Tables, members: std::ops::Range<usize>, version: u8| {
+        let names = members.clone().chain([members.start]).map(|at| (at, format!("member:{at}")));
+        let names =
+            || names.clone().map(|(at, name)| (at % 3 == version.into(), name.into_bytes()));
+        let expires = (version == 1).then_some(Millis(u64::MAX >> 20));
+        let edited = tables.edit_hash(hash, |hash| {
+            names().for_each(|(removes, name)| match removes {
+                true => _ = hash.remove(&name),
+                false => _ = hash.set_with_expiry(&name, &[version; 9], expires),
+            })
+        });
+        edited.unwrap();
+        let edited = tables.edit_set(set, |set| {
+            names().for_each(|(removes, name)| match removes {
+                true => _ = set.remove(&name),
+                false => _ = set.insert(&name),
+            })
+        });
+        edited.unwrap();
+        let edited = tables.edit_sorted_set(scored, |set| {
+            names().for_each(|(removes, name)| match removes {
+                true => _ = set.remove(&name),
+                false => _ = set.insert(&name, version.into()),
+            })
+        });
+        edited.unwrap();
+    };
+    let contents = |tables: &mut Tables| {
+        let mut all = Vec::new();
+        for name in (0..2_000).map(|at| format!("member:{at}").into_bytes()) {
+            let field = tables.hash(hash).unwrap().get_with_expiry(&name);
+            let field = field.map(|(value, expires)| (value.to_vec(), expires));
+            let score = tables.sorted_set(scored).unwrap().score(&name);
+            all.push((field, tables.set(set).unwrap().contains(&name), score));
+        }
+        all
+    };
+    edit(&mut tables, 0..2_000, 0);
+    let original = contents(&mut tables);
+    tables.set_tentative(true);
+    for count in [1, 3, 8, 9, 500] {
+        let start = tables.undo.savepoint();
+        edit(&mut tables, 0..count, 1);
+        let (middle, edited) = (tables.undo.savepoint(), contents(&mut tables));
+        assert_ne!(edited, original);
+        edit(&mut tables, 0..count + 1, 2);
+        tables.roll_back(middle);
+        assert!(contents(&mut tables) == edited, "{count} members");
+        tables.roll_back(start);
+        assert!(contents(&mut tables) == original, "{count} members");
+    }
+}

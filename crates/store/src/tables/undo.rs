@@ -27,7 +27,7 @@
 use super::keyspace::Keyspace;
 use super::{KeyRef, Tables};
 use crate::item::{Item, ItemRef};
-use crate::journal::{Journal, SavedMembers};
+use crate::journal::{EditJournal, SavedMembers};
 use crate::value::{Encoding, Value, ValueBuf, ValueType};
 use hashbrown::HashMap;
 use quorate_base::ids::{Millis, TableIndex};
@@ -205,7 +205,7 @@ impl UndoLog {
         table: TableIndex,
         hash: u64,
         item: ItemRef<'_>,
-    ) -> Option<Journal> {
+    ) -> Option<EditJournal> {
         if !self.is_recording || self.covering_record(table, hash, item.key()).is_some() {
             return None;
         }
@@ -213,7 +213,7 @@ impl UndoLog {
             self.push_copy(table, hash, item);
             return None;
         }
-        Some(Journal::Members(SavedMembers::default()))
+        Some(EditJournal::Members(SavedMembers::default()))
     }
 
     /// Records the journal of an edit, which has left `item` behind.
@@ -223,11 +223,13 @@ impl UndoLog {
         table: TableIndex,
         hash: u64,
         item: ItemRef<'_>,
-        journal: Journal,
+        journal: EditJournal,
     ) {
         let state = match journal {
-            Journal::Members(members) => KeyPart::Members(Box::new((item.key().into(), members))),
-            Journal::Whole(large) => {
+            EditJournal::Members(members) => {
+                KeyPart::Members(Box::new((item.key().into(), members)))
+            }
+            EditJournal::Whole(large) => {
                 let copy = Item::of(item.key(), ValueBuf::Large(large), item.expires());
                 copy.as_ref().set_access_stats(item.access_stats());
                 KeyPart::Copied(copy)

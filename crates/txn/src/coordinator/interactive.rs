@@ -7,7 +7,7 @@
 //! ```
 //!
 //! For a Lua script, the *client* chooses: the code on this node that runs the script. For a
-//! command such as `RENAME`, the Coordinator does ([`evaluation`]).
+//! command such as `RENAME`, the Coordinator's [`Evaluate`](super::Evaluate) does.
 //!
 //! The keys may not be known in advance. For example, a script reads `a`, finds the name `b` in it,
 //! and extends its locks to `b`. It keeps `a` locked, so that the value stays valid. If an older
@@ -19,12 +19,13 @@
 
 use super::steps::{LockedRead, NextStep};
 use super::timestamp::LockRound;
-use super::{Phase, Transactions, Txn, TxnEffect, evaluation};
-use crate::protocol::{LockKey, Mode, ReadKind, ToPartition, TxnPart};
+use super::{Phase, Transactions, Txn, TxnEffect};
+use crate::protocol::{LockKey, Mode, ReadKind, ToPartition, TxnPart, TxnRequest};
 use quorate_base::ids::{Now, PartitionId, TxnId};
 use quorate_base::rules::{Rule, enabled};
-use quorate_batch::machine::StateMachine;
+use quorate_batch::machine::{Answered, StateMachine};
 use quorate_batch::refusal::Refusal;
+use quorate_batch::{Batch, Replies};
 use std::collections::BTreeMap;
 
 impl Txn {
@@ -36,6 +37,25 @@ impl Txn {
 
 fn is_whole(part: &TxnPart) -> bool {
     part.locks.iter().any(|lock_request| lock_request.key == LockKey::Whole)
+}
+
+/// Derives a command's reply and each partition's operations from the replies to its queries.
+fn conclude<M: StateMachine>(request: &TxnRequest, reads: &[LockedRead]) -> NextStep {
+    let mut answers = Vec::new();
+    for ((_, part), LockedRead { replies, .. }) in request.parts.iter().zip(reads) {
+        let count = part.batch.len().min(replies.len());
+        let answer = |at| Answered { op: part.batch.op(at), reply: replies.get(at) };
+        answers.extend((0..count).map(answer));
+    }
+    let mut replies = Replies::default();
+    let mut follows: BTreeMap<PartitionId, Batch> = BTreeMap::new();
+    if let Some(op) = request.coordinator_ops.iter().next() {
+        M::conclude(&op, &answers, &mut replies.bytes, &mut |head, args| {
+            follows.entry(head.partition).or_default().push(head, args.iter().copied());
+        });
+    }
+    replies.end();
+    NextStep::Commit(follows, replies)
 }
 
 impl<M: StateMachine> Transactions<M> {
@@ -75,10 +95,8 @@ impl<M: StateMachine> Transactions<M> {
         let reads: Vec<LockedRead> = reads.collect();
         let step = match kind {
             ReadKind::Shared => return effects.push(TxnEffect::KeysLocked(txn.client, id, reads)),
-            ReadKind::Replies => evaluation::conclude::<M>(&txn.request, &reads),
-            ReadKind::Copies => {
-                evaluation::evaluate::<M>(&txn.request, &reads, self.hasher, self.slot_map.as_ref())
-            }
+            ReadKind::Replies => conclude::<M>(&txn.request, &reads),
+            ReadKind::Copies => self.evaluator.evaluate(&txn.request.coordinator_ops, reads),
         };
         self.perform(id, step, now, effects);
     }

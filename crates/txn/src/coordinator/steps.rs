@@ -1,6 +1,6 @@
 //! The exchange between an interactive transaction and its caller: locked keys, and the next step.
 
-use crate::protocol::{Prepared, TxnPart};
+use crate::protocol::TxnPart;
 use quorate_base::ids::{Millis, PartitionId};
 use quorate_batch::refusal::Refusal;
 use quorate_batch::{Batch, Replies};
@@ -8,7 +8,7 @@ use quorate_store::key_state::KeyState;
 use std::collections::BTreeMap;
 
 /// The writes of an interactive transaction. A partition that it only reads has no entry.
-pub(super) type PartitionWrites = BTreeMap<PartitionId, Prepared>;
+pub(super) type PartitionWrites = BTreeMap<PartitionId, Batch>;
 
 /// One partition's response to the latest lock request of an interactive transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -49,10 +49,10 @@ pub enum NextStep {
     Abort(Refusal),
 }
 
-impl NextStep {
-    /// Returns the step that commits these operations, and then returns `replies`.
-    pub fn commit(batches: BTreeMap<PartitionId, Batch>, replies: Replies) -> NextStep {
-        let writes = batches.into_iter().map(|(id, batch)| (id, Prepared::Part(batch.into())));
-        NextStep::Commit(writes.collect(), replies)
-    }
+/// The code that runs commands on the keys that a Coordinator has gathered, for
+/// [`ReadKind::Copies`](crate::protocol::ReadKind::Copies).
+pub trait Evaluate: std::fmt::Debug + Send {
+    /// Runs `ops` on copies of the keys in `reads`. Returns their writes and replies, or the further
+    /// locks that they need.
+    fn evaluate(&self, ops: &Batch, reads: Vec<LockedRead>) -> NextStep;
 }

@@ -3,7 +3,6 @@
 use super::*;
 use crate::protocol::{LockKey, LockRequest};
 use quorate_base::ids::TableIndex;
-use quorate_base::slots::SlotRanges;
 use quorate_batch::{Batch, OpCode, OpHead};
 use quorate_store::key_state::HeldValue;
 use quorate_store::tables::Access;
@@ -16,6 +15,24 @@ use std::fmt::Write;
 /// Runs golden tests against the Coordinator of node 1 of 3. Node 1 leads partition 0, node 2 leads
 /// partition 1, and so on.
 struct CoordinatorRunner(Transactions<Lists>);
+
+/// Appends to each gathered key if all of them are absent. Needs the key of partition 2 too if an
+/// operation names it.
+#[derive(Debug)]
+struct AppendIfAbsent;
+
+impl Evaluate for AppendIfAbsent {
+    fn evaluate(&self, ops: &Batch, reads: Vec<LockedRead>) -> NextStep {
+        let (ids, last) = (Vec::from_iter(reads.iter().map(|read| read.partition)), PartitionId(2));
+        if ops.op(0).args.iter().any(|arg| arg == key(last)) && !ids.contains(&last) {
+            let parts = work(Mode::Interactive(ReadKind::Copies), &[last]).parts;
+            return NextStep::Extend(parts.into_iter().collect());
+        }
+        let appends = reads.iter().flat_map(|read| &read.snapshots).all(|key| key.held.is_none());
+        let writes = work(Mode::Write, &ids).parts.into_iter().filter(|_| appends);
+        NextStep::Commit(writes.map(|(id, part)| (id, part.batch)).collect(), Replies::default())
+    }
+}
 
 fn head(code: u16, partition: PartitionId) -> OpHead {
     let table = TableIndex::default();
@@ -68,14 +85,7 @@ fn describe(effect: &TxnEffect) -> String {
             None => format!("p{to} read again"),
         },
         TxnEffect::Partition(to, ToPartition::Prepare(prepare)) => {
-            let work = match &prepare.work {
-                Prepared::Part(part) if part.batch.is_empty() => "nothing".to_owned(),
-                Prepared::Part(_) => "its part".to_owned(),
-                Prepared::KeyStates(images) => format!("{} images", images.len()),
-                Prepared::Whole(batch, images) => {
-                    format!("{} operations, {} images", batch.len(), images.len())
-                }
-            };
+            let work = if prepare.part.batch.is_empty() { "nothing" } else { "its part" };
             let Prepare { txn, primary, age, .. } = &**prepare;
             let age = age.time;
             let voters = prepare.participants.iter().take(prepare.voters.into());
@@ -278,7 +288,7 @@ fn size_limit_applies_to_sum_of_all_responses() {
             let homes = Topology::of_leaders([NodeId(1); 3]).view();
             let (node, incarnation) = (NodeId(1), Incarnation(1));
             let mut transactions: Transactions<Lists> =
-                Transactions::new(node, incarnation, homes, KeyHasher::new(0), 100);
+                Transactions::new(node, incarnation, homes, Box::new(AppendIfAbsent), 100);
             let (now, mut effects) = (Now::default(), Vec::new());
             let ids = [0, 1, 2].map(PartitionId);
             transactions.begin(ClientId(1), work(mode, &ids), now, &mut effects);
@@ -335,13 +345,11 @@ fn size_limit_applies_to_sum_of_all_responses() {
 fn evaluation_keeps_its_locks_and_adds_missed_keys() {
     let homes = Topology::of_leaders([NodeId(1); 3]).view();
     let mut transactions: Transactions<Lists> =
-        Transactions::new(NodeId(1), Incarnation(1), homes, KeyHasher::new(0), 100);
-    let slot_map = SlotMap::new(SlotRanges::new(3), |_| 0);
-    transactions.set_slot_map(slot_map.clone());
+        Transactions::new(NodeId(1), Incarnation(1), homes, Box::new(AppendIfAbsent), 100);
     let (now, mut effects, table) = (Now::default(), Vec::new(), TableIndex::default());
     let mut work = work(Mode::Interactive(ReadKind::Copies), &[PartitionId(0)]);
     work.coordinator_ops = Batch::new();
-    work.coordinator_ops.push(head(2, PartitionId(0)), [&b"k0"[..], b"a", b"b", b"c", b"tag1"]);
+    work.coordinator_ops.push(head(2, PartitionId(0)), [&b"k0"[..], b"k2", b"tag1"]);
     transactions.begin(ClientId(1), work, now, &mut effects);
     let mut grant = |transactions: &mut Transactions<Lists>| {
         let mut locked = Vec::new();
@@ -380,9 +388,7 @@ fn evaluation_keeps_its_locks_and_adds_missed_keys() {
         locked
     };
     assert_eq!(grant(&mut transactions), [(PartitionId(0), b"k0".to_vec())]);
-    let mut all = vec![(PartitionId(0), b"k0".to_vec())];
-    all.extend([b"a", b"b", b"c"].map(|key| (slot_map.partition_of_key(table, key), key.to_vec())));
-    all.sort();
+    let all = [0, 2].map(|id| (PartitionId(id), key(PartitionId(id))));
     assert_eq!(grant(&mut transactions), all);
     let prepares = effects.iter().filter(|effect| {
         matches!(effect, TxnEffect::Partition(_, ToPartition::Prepare(prepare)) if prepare.txn.attempt == 1)
@@ -410,9 +416,13 @@ fn scripts() {
     ];
     for name in scripts {
         let homes = Topology::of_leaders([NodeId(1), NodeId(2), NodeId(3)]).view();
-        let hasher = KeyHasher::new(0);
-        let mut script =
-            CoordinatorRunner(Transactions::new(NodeId(1), Incarnation(1), homes, hasher, 100));
+        let mut script = CoordinatorRunner(Transactions::new(
+            NodeId(1),
+            Incarnation(1),
+            homes,
+            Box::new(AppendIfAbsent),
+            100,
+        ));
         script.0.node_up(NodeId(2), Incarnation(1), Now::default(), &mut Vec::new());
         script.0.node_up(NodeId(3), Incarnation(1), Now::default(), &mut Vec::new());
         goldenscript::run(&mut script, format!("tests/golden/txn/{name}")).unwrap();
@@ -424,7 +434,7 @@ fn scripts() {
 fn without_second_leader() -> Transactions<Lists> {
     let homes = Topology::of_leaders([NodeId(1), NodeId(2)]).view();
     let mut transactions =
-        Transactions::new(NodeId(1), Incarnation(1), homes, KeyHasher::new(0), 5000);
+        Transactions::new(NodeId(1), Incarnation(1), homes, Box::new(AppendIfAbsent), 5000);
     let level = DurabilityLevel { replicas: 3, survives: Persistence::Power };
     transactions.set_durability_level(PartitionId(1), level);
     transactions

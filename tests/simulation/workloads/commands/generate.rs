@@ -15,7 +15,7 @@ use super::program::{Command, Form, Program};
 use super::syntax::Syntax;
 use crate::workloads::differential::generator::{self, DUMPED, Generator};
 use crate::workloads::differential::rows::FAMILIES;
-use quorate_batch::machine::{Scope, StateMachine};
+use quorate_batch::machine::{Scope, StateMachine, Transactional};
 use quorate_commands::Redis;
 use quorate_commands::spec::{self, ADMIN, CLUSTER_MODE, Run, Spec, WRITE};
 use quorate_store::number::parse_int;

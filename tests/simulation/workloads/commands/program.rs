@@ -61,7 +61,7 @@ impl Command {
 
     /// Returns the two tables of a valid `SWAPDB`.
     pub fn swapped_tables(&self) -> Option<[u8; 2]> {
-        Redis::swapped_tables(&self.batch().op(0)).map(|tables| tables.map(u8::from))
+        quorate_commands::swapped_tables(&self.batch().op(0)).map(|tables| tables.map(u8::from))
     }
 
     /// Returns the selected table, and any others that the arguments name.
@@ -119,18 +119,6 @@ pub struct Program {
 impl Program {
     pub fn writes(&self) -> bool {
         self.commands.iter().any(|command| command.spec.has(WRITE))
-    }
-
-    /// Returns whether a command such as `KEYS` takes effect at the same instant as the others.
-    /// Beside `SWAPDB`, a transaction runs it after the commit.
-    pub fn reads_tables_in_order(&self) -> bool {
-        match self.form {
-            Form::Alone => false,
-            Form::Script | Form::Scripted => true,
-            Form::Transaction | Form::Watched => {
-                self.commands.iter().all(|command| command.spec.name != "swapdb")
-            }
-        }
     }
 
     /// Returns whether a `SELECT` precedes the command with this index inside the program.

@@ -190,7 +190,7 @@ impl Round {
     fn is_compared(&self, event: &Event, command: &Command) -> bool {
         self.tables.contains(&command.table)
             && (command.spec.scope() != Scope::PartitionRead
-                || event.program.reads_tables_in_order()
+                || event.program.form != Form::Alone
                 || !self.events.iter().any(|other| other.program.writes() && event.overlaps(other)))
     }
 }
