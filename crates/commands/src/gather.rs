@@ -85,7 +85,7 @@ impl Gather {
             workspace
                 .execute(spec, args.argv(), &place, keys, &mut replies.bytes)
                 .map_err(|_| Refusal::Exhausted)?;
-            // A flush or a swap logs the states of the earlier keys, each time anew.
+            // A flush or a swap logs the states of the earlier keys, and the next one may log them again.
             let states =
                 (workspace.effects().bytes() - logged).saturating_sub(op.args.bytes().len());
             let work =

@@ -11,7 +11,7 @@ use crate::effect::PartitionEffect;
 use quorate_base::ids::{Age, Millis, NodeId, PartitionId, TableIndex, TableSet, Term, TxnId};
 use quorate_base::rules::{Rule, enabled};
 use quorate_batch::Op;
-use quorate_batch::machine::{StateMachine, covers_partition};
+use quorate_batch::machine::{Scope, StateMachine, covers_partition};
 use quorate_batch::refusal::Refusal;
 use quorate_store::tables::Access;
 use quorate_txn::lock_requests::locks_for_part;
@@ -38,6 +38,8 @@ pub(crate) struct Locks {
     /// The queued requests for the whole partition that a long script blocks, with their ages. The
     /// lock manager does not know them yet, because all other keys would queue behind them.
     behind_scripts: BTreeMap<Ticket, Age>,
+    /// Whether a transaction has been sent away for the same reason, and will ask again.
+    expects_whole: bool,
     /// Whether the last tick found an intent that had been in doubt for longer than its client's
     /// timeout. If so, blocked requests for the whole partition are rejected instead of queued.
     pub(crate) is_stuck: bool,
@@ -87,6 +89,14 @@ struct QueuedRequest {
 }
 
 impl WaitingRequest {
+    fn may_hold_other_partitions(&self) -> bool {
+        match self {
+            WaitingRequest::Op | WaitingRequest::Script(_) => false,
+            WaitingRequest::Lock(_) | WaitingRequest::Extend(_) => true,
+            WaitingRequest::Prepare(prepare, _) => prepare.participants.len() > 1,
+        }
+    }
+
     fn txn(&self) -> Option<TxnId> {
         match self {
             WaitingRequest::Op => None,
@@ -108,6 +118,7 @@ impl Locks {
             busy: BTreeSet::new(),
             scripts: LongScripts::default(),
             behind_scripts: BTreeMap::new(),
+            expects_whole: false,
             is_stuck: false,
         }
     }
@@ -201,6 +212,14 @@ impl Locks {
         // An acknowledged write may still be an intent here, so even a read of the whole partition
         // must wait for intents.
         if covers_partition::<M>(op) {
+            // A long script has written nothing to the tables yet.
+            if M::scope(op.head.code) == Scope::PartitionRead
+                && access == Access::Read
+                && self.held.is_empty()
+                && !self.scripts.is_empty()
+            {
+                return false;
+            }
             return self.table.conflicts(None, &LockRequest { key: LockKey::Whole, access });
         }
         let mut blocked = false;
@@ -285,6 +304,7 @@ impl Locks {
     pub(crate) fn hold(&mut self, txn: TxnId, age: Age, owner: LockOwner) {
         self.scripts.make_explicit(&owner.lock_requests, &mut self.table);
         for lock_request in &owner.lock_requests {
+            self.expects_whole = self.expects_whole && lock_request.key != LockKey::Whole;
             self.table.hold(lock_request, txn, age);
         }
         let replaced = self.held.insert(txn, owner);
@@ -304,6 +324,9 @@ impl Locks {
     }
 
     /// Queues a request at the lock manager, which answers with [`Locks::granted`].
+    ///
+    /// A transaction that would wait for a long script while it holds other whole partitions is
+    /// refused instead. Its Coordinator releases those partitions, and tries again.
     pub(crate) fn queue(
         &mut self,
         ticket: Ticket,
@@ -313,6 +336,12 @@ impl Locks {
         effects: &mut Vec<PartitionEffect>,
     ) {
         if let Some(txn) = waiting.txn() {
+            if waiting.may_hold_other_partitions()
+                && self.is_whole_behind_script(Some(txn), &lock_requests)
+            {
+                self.expects_whole = true;
+                return effects.push(PartitionEffect::refusal(txn, self.partition));
+            }
             self.tickets.insert(txn, ticket);
         }
         self.queued.insert(ticket, QueuedRequest { lock_requests, waiting });

@@ -79,9 +79,9 @@ impl LockTable {
         self.locks.is_empty()
     }
 
-    /// Returns whether a request waits for the whole partition.
-    pub fn has_whole_waiter(&self) -> bool {
-        self.whole_waiting > 0
+    /// Returns whether a lock on the whole partition is held or requested.
+    pub fn is_whole_claimed(&self) -> bool {
+        self.whole_waiting > 0 || self.whole_held > 0
     }
 
     /// Returns whether a single operation on this key must wait: the key has a conflicting holder

@@ -69,20 +69,56 @@ fn requests_for_the_whole_table_wait_for_a_long_script() {
 
 #[test]
 fn request_for_the_whole_table_delays_no_other_key_and_is_not_starved() {
-    for request in ["DBSIZE", "FLUSHDB", "EVAL return(redis.call('DBSIZE')) 0"] {
-        setup().detects(Rule::PartitionLocksWaitApart).run(|cluster| {
-            let mut first = start(cluster, 1, INCREMENT, &[]);
-            let (mut whole, mut other) = (cluster.connect(2), cluster.connect(3));
-            whole.send(request);
-            let mut second = start(cluster, 1, "work(3000) return 2", &["later"]);
-            other.send("INCR other");
-            assert_eq!(other.reply_within(ms(30)).as_deref(), Some("1"), "{request}");
-            assert_eq!(first.reply(), "1");
-            let reply = whole.reply_within(ms(200));
-            assert!(matches!(reply.as_deref(), Some("2" | "OK")), "{request}: {reply:?}");
-            assert_eq!(second.reply(), "2");
-        });
+    for partitions in [1, 12] {
+        for request in ["FLUSHDB", "EVAL return(redis.call('FLUSHDB')) 0"] {
+            let setup = Setup::new().with(&format!("partitions: {partitions}"));
+            setup.detects(Rule::PartitionLocksWaitApart).run(|cluster| {
+                let (mut whole, mut other) = (cluster.connect(2), cluster.connect(3));
+                assert_eq!(whole.call(request), "OK");
+                let mut first = start(cluster, 1, "work(150) return 1", &["{a}"]);
+                whole.send(request);
+                cluster.advance(ms(30));
+                let mut second = start(cluster, 1, "work(3000) return 2", &["{a}later"]);
+                for key in ["b", "c", "{a}other"] {
+                    other.send(&format!("INCR {key}"));
+                    assert_eq!(other.reply_within(ms(60)).as_deref(), Some("1"), "{request}");
+                }
+                assert_eq!(first.reply(), "1");
+                assert_eq!(whole.reply_within(ms(200)).as_deref(), Some("OK"), "{request}");
+                assert_eq!(second.reply(), "2");
+            });
+        }
     }
+}
+
+#[test]
+fn waiting_flush_neither_fails_other_long_scripts_nor_blocks_keys_behind_them() {
+    setup().detects(Rule::PartitionLocksWaitApart).run(|cluster| {
+        let mut first = start(cluster, 1, "work(600) return 0", &["first"]);
+        let (mut flush, mut other) = (cluster.connect(2), cluster.connect(3));
+        flush.send("FLUSHDB");
+        // These give way for 500 ms. The last one then waits for `k`, and has no lock meanwhile.
+        let mut short = start(cluster, 2, "work(10) return 1", &["free"]);
+        let mut holder = start(cluster, 1, "work(600) return 2", &["k"]);
+        let mut queued = start(cluster, 1, "work(300) return 3", &["k"]);
+        assert_eq!(short.reply_within(ms(500)).as_deref(), Some("1"));
+        assert_eq!([first.reply(), holder.reply()], ["0", "2"]);
+        cluster.advance(ms(30));
+        other.send("INCR other");
+        assert_eq!(other.reply_within(ms(30)).as_deref(), Some("1"));
+        assert_eq!([queued.reply(), flush.reply()], ["3", "OK"]);
+    });
+}
+
+#[test]
+fn table_reads_pass_a_long_script_and_see_none_of_its_writes() {
+    setup().run(|cluster| {
+        let mut script = start(cluster, 1, "r('SET', 'k', 1) work(300) return 1", &[]);
+        let mut reader = cluster.connect(2);
+        reader.send("DBSIZE");
+        assert_eq!(reader.reply_within(ms(30)).as_deref(), Some("0"));
+        assert_eq!((script.reply(), reader.call("DBSIZE")), ("1".into(), "1".into()));
+    });
 }
 
 #[test]
@@ -144,6 +180,8 @@ fn long_script_starts_again_if_a_write_that_it_has_read_is_rolled_back() {
             [(); 4].map(|()| cluster.connect(1));
         assert_eq!(script.call_words(&eval(body, &["n"])), "1");
         assert_eq!(writer.call(&format!("SET large {large}")), "OK");
+        // This renews the lease on the cached scripts, which would otherwise wait for a commit.
+        assert_eq!(script.call("EVAL return(1) 0"), "1");
         [2, 3].into_iter().for_each(|id| cluster.impose(id, Condition::HungDisk));
         writer.send("DEL large");
         cluster.advance(ms(20));

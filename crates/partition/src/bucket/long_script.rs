@@ -37,6 +37,9 @@ use std::marker::PhantomData;
 /// The bit that distinguishes a script's id from those of a Coordinator's transactions.
 const SCRIPT_BIT: u64 = 1 << 63;
 
+/// How long a new script waits for an earlier request for the whole partition, such as a backup.
+const GIVE_WAY_MS: u64 = 500;
+
 /// A long script's view of its partition. It is a [`KeySource`] only during a turn.
 #[derive(Debug)]
 pub struct LongScript<M> {
@@ -135,6 +138,10 @@ impl<M: StateMachine> Bucket<M> {
         if !script.wanted.is_empty() {
             let (ticket, since) =
                 (self.parking.next_ticket(), *script.waiting_since.get_or_insert(now.mono));
+            let is_new = locks.is_new_script(script.txn);
+            if is_new && locks.gives_way(now.mono - since < GIVE_WAY_MS) {
+                return ScriptStatus::Waiting;
+            }
             match locks.request_for_script(script.txn, &script.wanted, ticket, &mut out.effects) {
                 Ok(true) => script.wanted.clear(),
                 Ok(false) if now.mono - since < self.parking.lock_wait_ms => {

@@ -12,9 +12,9 @@
 //! ```
 //!
 //! Each script also holds an explicit lock on a key that nobody else uses. A request for the whole
-//! partition, such as `DBSIZE`, thus waits for the script without looking at its set. It waits
-//! outside the lock manager's queue, so that other keys stay available. No further script starts
-//! meanwhile, or the request might wait for ever.
+//! partition, such as `FLUSHDB`, thus waits for the script without looking at its set. It waits
+//! outside the lock manager's queue, so that other keys stay available. New scripts briefly give way
+//! to it, or overlapping scripts would delay it for ever.
 //!
 //! In wound-wait, a script is older than every transaction. It has no Coordinator that could act
 //! on a wound, and repeating it costs the most. Among scripts, the one that began first wins.
@@ -141,6 +141,12 @@ impl Locks {
         self.scripts.0.iter().any(|script| script.txn == txn)
     }
 
+    /// Returns whether a long script has neither taken nor requested a lock yet.
+    pub(crate) fn is_new_script(&self, txn: TxnId) -> bool {
+        self.scripts.0.iter().any(|script| script.txn == txn && script.explicit.is_empty())
+            && self.waiting(txn).is_none()
+    }
+
     /// Returns whether a long script holds the whole partition.
     pub(crate) fn script_has_all(&self, txn: TxnId) -> bool {
         self.scripts.0.iter().any(|script| script.txn == txn && script.has_all)
@@ -193,9 +199,7 @@ impl Locks {
         for younger in wounded.into_iter().filter(|_| enabled(Rule::OlderScriptsWound)) {
             self.release(younger, effects);
         }
-        let is_new = self.scripts.0.iter().any(|own| own.txn == txn && own.explicit.is_empty());
-        let is_whole_wanted = !self.behind_scripts.is_empty() || self.table.has_whole_waiter();
-        if self.waiting(txn).is_some() || is_new && is_whole_wanted {
+        if self.waiting(txn).is_some() {
             return Ok(false);
         }
         let is_free = !self.conflict(txn, &missing);
@@ -206,17 +210,32 @@ impl Locks {
         Ok(is_free)
     }
 
+    /// Returns whether a script that has no locks yet should give way to a request for the whole
+    /// partition, which it would otherwise overtake or wound. `is_patient` is false once the script
+    /// has waited long enough.
+    pub(crate) fn gives_way(&mut self, is_patient: bool) -> bool {
+        // The expected transaction may have given up.
+        self.expects_whole &= is_patient;
+        is_patient
+            && (self.expects_whole
+                || !self.behind_scripts.is_empty()
+                || self.table.is_whole_claimed())
+    }
+
     /// Returns whether a request needs the whole partition, and a long script other than its `owner`
-    /// blocks it.
+    /// blocks it or is about to. Scripts themselves are ordered by wound-wait, which concerns only
+    /// the locks that are held.
     pub(super) fn is_whole_behind_script(
         &self,
         owner: Option<TxnId>,
         requests: &[LockRequest],
     ) -> bool {
         let mut others = self.scripts.0.iter().filter(|script| Some(script.txn) != owner);
+        let is_script = owner.is_some_and(|owner| self.has_script(owner));
         others.any(|script| {
+            let is_next = !is_script && self.waiting(script.txn).is_some();
             let mut whole = requests.iter().filter(|request| request.key == LockKey::Whole);
-            whole.any(|request| self.table.is_blocked_by(script.txn, request))
+            whole.any(|request| is_next || self.table.is_blocked_by(script.txn, request))
         }) && enabled(Rule::PartitionLocksWaitApart)
     }
 
