@@ -110,7 +110,7 @@ impl Evaluator {
         self.interpreter.load_library(sha, check_source_size(source)?, is_late)
     }
 
-    /// Runs a call and appends its result ([`call::CallResult`]). The call's effects stay in the
+    /// Runs a call and appends its answer. The call's effects stay in the
     /// workspace until the workspace is cleared, and its commands in the tally until the next run.
     ///
     /// If the script is not compiled yet, compiles `text`, provided that its digest matches the

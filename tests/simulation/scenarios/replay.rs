@@ -135,10 +135,10 @@ fn pipelined_sort_sees_the_transaction_before_it() {
     });
 }
 
-/// These transactions compute their replies on copies of the keys.
+/// Some of these transactions compute their replies in a dry run.
 #[test]
 fn sort_in_a_transaction_finds_the_keys_of_its_patterns() {
-    setup().detects(Rule::UnnamedKeysAreLocked).run(|cluster| {
+    setup().run(|cluster| {
         let (mut client, sort) = (cluster.connect(2), "SORT ids BY w_* GET v_* LIMIT 0 1");
         let load = ["RPUSH ids a b", "MSET w_a 2 w_b 1 v_a A v_b B"];
         assert_eq!(client.pipeline(&load), ["2", "OK"]);

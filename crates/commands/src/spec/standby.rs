@@ -168,7 +168,7 @@ fn head(code: OpCode, table: TableIndex) -> OpHead {
     OpHead { table, ..OpHead::without_keys(code, PartitionId(0)) }
 }
 
-/// Implements [`StateMachine::record`]. A [`RangeChange`] may still name more slots and tables than
+/// Implements `Administration::record`. A [`RangeChange`] may still name more slots and tables than
 /// the partition has.
 pub(super) fn record(
     change: CommittedWrite<'_>,
@@ -443,7 +443,7 @@ pub fn push_count(part: &mut Batch, partition: PartitionId, table: TableIndex) {
     part.push(OpHead { partition, ..head(codes::COUNT_KEYS, table) }, []);
 }
 
-/// Implements [`StateMachine::replayed_changes`]. A lone flush does not count, so that a full
+/// Implements `Administration::replayed_changes`. A lone flush does not count, so that a full
 /// standby can be emptied.
 pub(super) fn replayed_changes(op: &Op<'_>) -> usize {
     let is_flush = |changes: &EncodedOps<'_>| {
