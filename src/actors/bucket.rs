@@ -6,6 +6,7 @@
 
 mod access;
 mod archive;
+mod clients;
 mod commit_timer;
 mod comparison;
 mod leader_history;
@@ -13,12 +14,15 @@ mod linger;
 mod long_scripts;
 mod membership;
 mod memory;
+mod nodes;
 mod pauses;
+mod queries;
 mod quorum;
 mod raft_packets;
 mod replication;
 mod report;
 mod scripts;
+mod subscriptions;
 mod table_counts;
 mod workload;
 
@@ -38,24 +42,19 @@ use super::interval::{run_interval, run_interval_while};
 use crate::actors::dispatch::send_effects;
 use crate::actors::failpoint::{Failpoint, Point};
 use crate::actors::messages::bucket::{
-    AddMonitor, ApplySubscriptions, BucketQuery, BumpIncarnation, CallRoll, Connect, CutOff,
-    DeliverMessages, DiskBusy, Drain, Fetched, FlushPubSub, FlushRedirected, ForPartitions,
-    Granted, HandOver, Invalidate, NodeBusy, NodeDown, NodeSuspected, NodeUp, Persisted, Pinned,
-    Preferred, PubSubAck, Raft, RecordHostAction, ResolveReplicas, RollReply, RunHttpCommand,
-    SetMetrics, SetReadiness, SetSettings, SetStats, SnapshotEvent, Wake,
+    BumpIncarnation, Fetched, ForPartitions, Granted, HandOver, Persisted, Pinned, Preferred, Raft,
+    ResolveReplicas, RollReply, SetReadiness, SetSettings, SnapshotEvent,
 };
 use crate::actors::messages::execute::{Execute, ReplyTo, not_executed};
 use crate::actors::messages::link::Seen;
 use crate::actors::messages::peer::SendPacket;
 use crate::actors::messages::replica_manager::ReplicaEvent;
 use crate::actors::router::Router;
-use crate::actors::session;
 use crate::actors::submission::{Served, Slot, Submitted};
 use crate::actors::wal_writer::WalHandle;
 use crate::actors::worker::{TICK, WorkerSetup, WorkerState};
 use crate::net::frame::PIECE_BYTES;
-use crate::net::listen::TcpStream;
-use actix::{Actor, Addr, AsyncContext, Context, Handler, Message, MessageResult, ResponseFuture};
+use actix::{Actor, Addr, AsyncContext, Context, Handler, Message};
 use quorate_base::ids::{NodeId, Now, PartitionId};
 use quorate_base::rules::{Rule, enabled};
 use quorate_batch::{Batch, Replies};
@@ -63,12 +62,10 @@ use quorate_cluster::barrier::Readiness;
 use quorate_cluster::presence::Period;
 use quorate_commands::Redis;
 use quorate_commands::archive::READ_LOG;
-use quorate_commands::node_query::{WorkerRequest, WorkerResponse};
 use quorate_commands::settings::COMPARE_RATE;
 use quorate_consensus::Arena;
 use quorate_partition::bucket::{self as core, Executed, Outbox, Parked};
 use quorate_partition::{PartitionEffect, QUEUED_MAX_MS};
-use quorate_pubsub::updates::UpdateRecipient;
 use quorate_store::waiters::RollCall;
 use quorate_wire::{Packet, RaftMessage, RaftMessages};
 use std::collections::BTreeSet;
@@ -701,86 +698,6 @@ impl Handler<SetReadiness> for Bucket {
     }
 }
 
-impl Handler<NodeUp> for Bucket {
-    type Result = ();
-
-    fn handle(&mut self, NodeUp(hello): NodeUp, _: &mut Context<Self>) {
-        self.core.node_up(hello.node, hello.incarnation, self.now(), &mut self.out);
-        if let Some(worker) = &self.worker {
-            worker.on_node_up(&hello);
-        }
-        self.send_pause(hello.node);
-        // The node may have been disconnected when these leaders were elected.
-        let Some(router) = self.worker.as_ref().map(|worker| &worker.router) else { return };
-        let Some(link) = router.link(hello.node) else { return };
-        for led in self.core.partitions().filter(|one| one.is_led_here()) {
-            // An in-memory partition has an announced term only after a move. This node rejects
-            // prepares from a node that does not know it.
-            let term =
-                if led.pipeline().is_some() { led.term() } else { router.topology.term(led.id()) };
-            if term.0 > 0 {
-                link.do_send(SendPacket(Packet::Leads(led.id(), led.node(), term)));
-            }
-        }
-    }
-}
-
-impl Handler<NodeDown> for Bucket {
-    type Result = ();
-
-    fn handle(&mut self, down: NodeDown, _: &mut Context<Self>) {
-        let now = self.now();
-        self.core.node_down(down.node, down.ended, now, &mut self.out);
-        if down.dead || !enabled(Rule::LostLinksKeepLeases) {
-            self.core.leaders.leader_died(&mut self.core.partitions, down.node, now);
-        }
-        if let Some(worker) = &self.worker {
-            // The link to a removed node closes after the map has arrived.
-            let is_removed = worker.router.map().removed.contains(&down.node);
-            worker.on_node_down(
-                down.node,
-                down.ended.is_some() || is_removed,
-                down.dead || is_removed,
-            );
-        }
-    }
-}
-
-impl Handler<NodeBusy> for Bucket {
-    type Result = ();
-
-    fn handle(&mut self, NodeBusy(node): NodeBusy, _: &mut Context<Self>) {
-        let now = self.now();
-        match self.worker.as_ref().is_some_and(|worker| worker.router.node == node) {
-            true => self.core.this_node_busy(now),
-            false => self.core.node_busy(node, now),
-        }
-    }
-}
-
-impl Handler<DiskBusy> for Bucket {
-    type Result = ();
-
-    fn handle(&mut self, _: DiskBusy, _: &mut Context<Self>) {
-        self.core.disk_busy();
-    }
-}
-
-impl Handler<NodeSuspected> for Bucket {
-    type Result = ();
-
-    fn handle(&mut self, request: NodeSuspected, _: &mut Context<Self>) {
-        let now = self.now();
-        match request.suspected {
-            true => self.core.node_suspected(request.node, now, &mut self.out),
-            false => self.core.node_trusted(request.node, now),
-        }
-        if let Some(worker) = &self.worker {
-            worker.on_node_suspected(request.node, request.suspected);
-        }
-    }
-}
-
 impl Handler<Preferred> for Bucket {
     type Result = ();
 
@@ -794,265 +711,5 @@ impl Handler<HandOver> for Bucket {
 
     fn handle(&mut self, _: HandOver, _: &mut Context<Self>) -> usize {
         self.core.hand_over()
-    }
-}
-
-impl Handler<Connect> for Bucket {
-    type Result = ();
-
-    fn handle(&mut self, connect: Connect, _: &mut Context<Self>) {
-        let Some(worker) = &self.worker else { return };
-        match TcpStream::from_std(connect.stream) {
-            Ok(stream) => {
-                actix_rt::spawn(session::serve(
-                    stream,
-                    connect.encryption,
-                    connect.kind,
-                    connect.client,
-                    connect.period,
-                    worker.clone(),
-                ));
-            }
-            Err(error) => log::warn!(target: "session", "cannot register a client socket: {error}"),
-        }
-    }
-}
-
-impl Handler<RunHttpCommand> for Bucket {
-    type Result = ();
-
-    fn handle(&mut self, RunHttpCommand(command): RunHttpCommand, _: &mut Context<Self>) {
-        if let Some(worker) = &self.worker {
-            actix_rt::spawn(session::run(command, worker.clone()));
-        }
-    }
-}
-
-impl Handler<SetStats> for Bucket {
-    type Result = ();
-
-    fn handle(&mut self, message: SetStats, _: &mut Context<Self>) {
-        if let Some(worker) = &self.worker {
-            worker.node.set_stats(&message.0);
-        }
-    }
-}
-
-impl Handler<BucketQuery> for Bucket {
-    type Result = MessageResult<BucketQuery>;
-
-    fn handle(
-        &mut self,
-        BucketQuery(query): BucketQuery,
-        ctx: &mut Context<Self>,
-    ) -> MessageResult<BucketQuery> {
-        match query {
-            WorkerRequest::SetActiveExpiry(active) => {
-                self.core.maintenance.expires_actively = active
-            }
-            WorkerRequest::SetLeader(partition, node) => {
-                if let Some(worker) = self.worker.as_ref().filter(|one| one.routes.is_own(0))
-                    && enabled(Rule::LatestTransferWins)
-                {
-                    worker.router.broadcast(&Packet::Preferred(partition, node));
-                }
-                return MessageResult(WorkerResponse::Count(
-                    self.core.prefer(partition, node).into(),
-                ));
-            }
-            WorkerRequest::Compare(partition) => {
-                let round = self.core.request_check(partition, self.now());
-                return MessageResult(WorkerResponse::Count(round.unwrap_or(0)));
-            }
-            WorkerRequest::KeepVersion(partition, node) => {
-                let is_accepted = self.core.keep_version(partition, node, self.now());
-                return MessageResult(WorkerResponse::Count(is_accepted.into()));
-            }
-            WorkerRequest::Corrupt(key) => {
-                return MessageResult(WorkerResponse::Count(self.core.corrupt(&key)));
-            }
-            WorkerRequest::Snapshot => {
-                let here: Vec<PartitionId> = self.core.partitions().map(|one| one.id()).collect();
-                here.iter().for_each(|id| ctx.notify(Snapshot(*id)));
-                return MessageResult(WorkerResponse::Count(here.len() as u64));
-            }
-            _ => {}
-        }
-        let changes_pause = matches!(query, WorkerRequest::Pause { .. } | WorkerRequest::Unpause);
-        let response =
-            self.worker.as_ref().map_or(WorkerResponse::Done, |worker| worker.query(query));
-        if changes_pause {
-            self.on_pause_changed();
-        }
-        MessageResult(response)
-    }
-}
-
-impl Handler<Wake> for Bucket {
-    type Result = ();
-
-    fn handle(&mut self, Wake(waiters): Wake, _: &mut Context<Self>) {
-        if let Some(worker) = &self.worker {
-            waiters.iter().for_each(|waiter| worker.blocked.wake(waiter));
-        }
-    }
-}
-
-impl Handler<CallRoll> for Bucket {
-    type Result = ();
-
-    fn handle(&mut self, CallRoll { leader, call, reply }: CallRoll, _: &mut Context<Self>) {
-        if let Some(worker) = &self.worker {
-            let _ = reply.send(worker.blocked.pending_keys(leader, call, &worker.setup.slot_map));
-        }
-    }
-}
-
-impl Handler<RollReply> for Bucket {
-    type Result = ();
-
-    fn handle(&mut self, RollReply(node, call, pending): RollReply, _: &mut Context<Self>) {
-        self.core.on_roll_reply(node, call, &pending, self.now());
-    }
-}
-
-impl Handler<FlushPubSub> for Bucket {
-    type Result = ();
-
-    fn handle(&mut self, _: FlushPubSub, _: &mut Context<Self>) {
-        if self.worker.as_ref().is_some_and(|worker| worker.pubsub.is_sync_requested()) {
-            self.core.notify_prepared_writes();
-            self.flush();
-        }
-        if let Some(worker) = &self.worker {
-            worker.pubsub.flush();
-        }
-        self.update_keyspace_events();
-    }
-}
-
-impl Handler<DeliverMessages> for Bucket {
-    type Result = ();
-
-    fn handle(&mut self, message: DeliverMessages, _: &mut Context<Self>) {
-        if let Some(worker) = &self.worker {
-            let on_changes = |changes: &[u8]| worker.tracking().on_key_changes(changes);
-            worker.pubsub.receive(&message.messages, message.is_remote, on_changes);
-        }
-        // The sender may have gone.
-        let _ = message.delivered.send(());
-    }
-}
-
-impl Handler<ApplySubscriptions> for Bucket {
-    type Result = ();
-
-    fn handle(&mut self, learn: ApplySubscriptions, _: &mut Context<Self>) {
-        if learn.update.flushes_invalidations {
-            // Writes that were already acknowledged to clients may not have produced their events
-            // yet.
-            self.core.notify_prepared_writes();
-            self.flush();
-            if let Some(worker) = &self.worker {
-                worker.pubsub.answer_sync(learn.node);
-            }
-        }
-        if let Some(worker) = &self.worker {
-            worker.pubsub.apply_update(learn.node, &learn.update);
-        }
-        self.update_keyspace_events();
-        let _ = learn.applied.send(());
-    }
-}
-
-impl Handler<Invalidate> for Bucket {
-    type Result = ();
-
-    fn handle(&mut self, Invalidate { client, keys, found }: Invalidate, _: &mut Context<Self>) {
-        let Some(worker) = &self.worker else { return };
-        let _ = found.send(worker.tracking().deliver_redirected(client, keys.as_deref()));
-    }
-}
-
-impl Handler<FlushRedirected> for Bucket {
-    type Result = ResponseFuture<bool>;
-
-    fn handle(
-        &mut self,
-        FlushRedirected(target): FlushRedirected,
-        _: &mut Context<Self>,
-    ) -> Self::Result {
-        let Some(worker) = self.worker.clone() else { return Box::pin(async { false }) };
-        Box::pin(async move { worker.tracking().flush_redirected(target).await })
-    }
-}
-
-impl Handler<PubSubAck> for Bucket {
-    type Result = ();
-
-    fn handle(&mut self, ack: PubSubAck, _: &mut Context<Self>) {
-        let Some(worker) = &self.worker else { return };
-        match ack {
-            PubSubAck::LocalUpdate(number) => worker.pubsub.on_local_ack(number),
-            PubSubAck::RemoteUpdate(node, number) => {
-                worker.pubsub.on_update_ack(UpdateRecipient::Node(node), number)
-            }
-            PubSubAck::Published(node, number) => return worker.pubsub.on_batch_ack(node, number),
-            PubSubAck::Probe(from, number) => return worker.pubsub.answer_probe(from, number),
-            PubSubAck::ProbeReply { node, number, map_revision } => {
-                return worker.pubsub.on_probe_reply(node, number, map_revision);
-            }
-        }
-        worker.tracking().finish_gathering();
-    }
-}
-
-impl Handler<AddMonitor> for Bucket {
-    type Result = ();
-
-    fn handle(&mut self, watch: AddMonitor, _: &mut Context<Self>) {
-        if let Some(worker) = &self.worker {
-            worker.monitors.add(watch.client, watch.feed);
-        }
-    }
-}
-
-impl Handler<RecordHostAction> for Bucket {
-    type Result = actix::ResponseFuture<bool>;
-
-    fn handle(&mut self, message: RecordHostAction, _: &mut Context<Self>) -> Self::Result {
-        let RecordHostAction(action, outcome) = message;
-        let stored = self.worker.as_ref().map(|own| own.audit.record_from_host(action, outcome));
-        Box::pin(async move { futures::future::OptionFuture::from(stored).await == Some(Ok(())) })
-    }
-}
-
-impl Handler<SetMetrics> for Bucket {
-    type Result = ();
-
-    fn handle(&mut self, SetMetrics(metrics): SetMetrics, _: &mut Context<Self>) {
-        if let Some(worker) = &self.worker {
-            worker.metrics.replace(Some(metrics));
-        }
-    }
-}
-
-impl Handler<CutOff> for Bucket {
-    type Result = ();
-
-    fn handle(&mut self, _: CutOff, _: &mut Context<Self>) {
-        if let Some(worker) = &self.worker {
-            worker.clients.close_dependent(&self.setup.slot_map);
-        }
-    }
-}
-
-impl Handler<Drain> for Bucket {
-    type Result = ();
-
-    fn handle(&mut self, _: Drain, _: &mut Context<Self>) {
-        if let Some(worker) = &self.worker {
-            worker.drain();
-        }
     }
 }

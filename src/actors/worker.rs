@@ -30,7 +30,6 @@ mod tracking;
 mod waker;
 mod workload;
 
-pub use self::blocked::LeaderTenure;
 pub use self::clients::output::OutputBuffer;
 pub use self::clients::{ClientEntry, Signal};
 pub use self::clock::TICK;

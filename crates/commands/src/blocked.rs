@@ -32,7 +32,9 @@
 //! | `XREADGROUP` | Any of its streams | The queues of all other streams |
 //! | `BLMOVE`, `BRPOPLPUSH` | The destination | The queue of the source |
 //!
-//! This module has no clock or socket: the Session reports timeouts.
+//! This module has no clock or socket. [`wait`] adds the timers and follows changes of leader.
+
+pub mod wait;
 
 use super::argv::{Argv, ArgvBuf};
 use super::blocking::AWAITED_KEYS_MAX;

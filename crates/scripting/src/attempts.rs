@@ -1,5 +1,6 @@
 //! Chooses the next attempt for a request that a leader cannot run within a batch. This is the one
-//! place that plans a transaction again after a split or merge.
+//! place that plans a request for keys again after a split or merge: [`current_head`] finds the new
+//! partition of a single operation, and [`KeyedRequest`] those of a transaction.
 //!
 //! If the request's keys are known, it is a [`KeyedRequest`], and the commit protocol runs it. Any
 //! other program moves between two paths until it has an answer, as [`Attempts`] directs:
@@ -18,17 +19,18 @@
 //! program stays under locks once it has needed another partition, or has lost its locks eight times.
 
 use crate::batching::TXN_BATCH_CALLS_MAX;
+use crate::call::is_call;
 use crate::long::LongOutcome;
 use crate::transaction::{self, Commit, Transaction};
 use quorate_base::ids::{PartitionId, TableIndex};
-use quorate_batch::Replies;
-use quorate_batch::machine::StateMachine;
+use quorate_batch::machine::{Administration, StateMachine};
 use quorate_batch::refusal::Refusal;
+use quorate_batch::{Op, OpHead, Replies};
 use quorate_commands::argv::ArgvBuf;
 use quorate_commands::commit_plan::ReplyLayouts;
 use quorate_commands::plan::{self, Plan, ReplyLayout, RoutingContext};
 use quorate_commands::reply::Reply;
-use quorate_commands::spec::Spec;
+use quorate_commands::spec::{self, Spec};
 use quorate_commands::transaction::discarded;
 use quorate_commands::{Redis, refusal_text};
 use quorate_txn::protocol::{TxnRequest, TxnResult};
@@ -39,6 +41,39 @@ const LONG_ATTEMPTS_MAX: usize = 8;
 
 /// The initial capacity of an answer. A status or an integer fits.
 const SHORT_ANSWER_BYTES: usize = 32;
+
+/// Returns the head with which a rejected operation must be sent again. That is its own, unless a
+/// split or merge has replaced its partition.
+///
+/// Returns `None` if no single partition can run the operation now, as for `MGET a b` after a split
+/// between `a` and `b`. An operation that `is_partial` is one of several for a command, and only that
+/// whole command can be planned again.
+pub fn current_head(op: &Op<'_>, is_partial: bool, place: &RoutingContext<'_>) -> Option<OpHead> {
+    let is_replaced = |head: OpHead| {
+        place.slot_map.is_replaced(head.partition)
+            && !(Redis::ignores_seal(head.code) && place.slot_map.is_stored(head.partition))
+    };
+    // A script may not need the keys that it was routed by. Under locks it finds out.
+    if is_call(op.head) && !transaction::names_keys(op) {
+        return None;
+    }
+    if !is_replaced(op.head) {
+        return Some(op.head);
+    }
+    let (spec, args) = command_of(op).filter(|_| !is_partial)?;
+    match plan::plan(spec, args.argv(), place) {
+        Plan::One(head) if !is_replaced(head) => Some(head),
+        _ => None,
+    }
+}
+
+/// Returns the client's command behind an operation, or `None` for an internal operation or a
+/// program.
+fn command_of(op: &Op<'_>) -> Option<(&'static Spec, ArgvBuf)> {
+    let (spec, _) = spec::by_code(op.head.code)?;
+    let args = std::iter::once(spec.name.as_bytes()).chain(op.args.iter());
+    (!spec.is_internal()).then(|| (spec, args.collect()))
+}
 
 /// A request whose keys are known, in a form that can be planned again.
 #[derive(Debug)]
@@ -72,6 +107,13 @@ pub enum KeyedStep {
 }
 
 impl KeyedRequest {
+    /// Returns the client's command behind an operation, or `None` for an internal operation or a
+    /// program.
+    pub fn of_op(op: &Op<'_>) -> Option<KeyedRequest> {
+        let (OpHead { table, resp3, .. }, (spec, args)) = (op.head, command_of(op)?);
+        Some(KeyedRequest::Command { spec, args, table, resp3, layout: None })
+    }
+
     /// Plans the request for the current partitions. `place` may name any table.
     pub fn plan(&mut self, place: &RoutingContext<'_>) -> KeyedStep {
         match self {

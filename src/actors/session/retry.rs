@@ -16,20 +16,17 @@ use crate::actors::messages::execute::Outcome;
 use crate::actors::worker::WorkerState;
 use quorate_base::ids::PartitionId;
 use quorate_base::rules::{Rule, enabled};
-use quorate_batch::machine::{Administration, StateMachine};
+use quorate_batch::machine::StateMachine;
 use quorate_batch::refusal::Refusal;
 use quorate_batch::retry::RetryBudget;
 use quorate_batch::round::Redirect;
 use quorate_batch::{Batch, Op, OpHead, OpResult, Replies};
 use quorate_cluster::presence::Period;
-use quorate_commands::argv::ArgvBuf;
-use quorate_commands::plan::{self, Plan};
-use quorate_commands::spec::Spec;
-use quorate_commands::{Redis, spec};
-use quorate_scripting::attempts::KeyedRequest;
+use quorate_commands::Redis;
+use quorate_scripting::attempts::{KeyedRequest, current_head};
 use quorate_scripting::call::is_call;
 use quorate_scripting::schedule::{is_declined, needs_time};
-use quorate_scripting::transaction::{is_transaction, names_keys};
+use quorate_scripting::transaction::is_transaction;
 use std::borrow::BorrowMut;
 use std::io;
 use std::rc::Rc;
@@ -164,34 +161,9 @@ impl Retry {
 
     /// Returns an operation's destination and current head, or `None` if it needs a transaction.
     fn route(&self, op: &Op<'_>) -> Option<(usize, OpHead)> {
-        let head = match self.is_replaced(op.head) {
-            // A script may not need the keys that it was routed by. Under locks it finds out.
-            _ if is_call(op.head) && !names_keys(op) => return None,
-            false => op.head,
-            true => {
-                let (spec, args) = self.command_of(op)?;
-                let place = self.worker.setup.routing_context(op.head.table, op.head.resp3);
-                match plan::plan(spec, args.argv(), &place) {
-                    Plan::One(head) if !self.is_replaced(head) => head,
-                    _ => return None,
-                }
-            }
-        };
+        let place = self.worker.setup.routing_context(op.head.table, op.head.resp3);
+        let head = current_head(op, self.is_partial, &place)?;
         Some((self.worker.router.route(head.partition), head))
-    }
-
-    fn is_replaced(&self, head: OpHead) -> bool {
-        let slot_map = &self.worker.setup.slot_map;
-        slot_map.is_replaced(head.partition)
-            && !(Redis::ignores_seal(head.code) && slot_map.is_stored(head.partition))
-    }
-
-    /// Returns the client's command behind an operation. Returns `None` for a part of a command, and
-    /// for an internal operation or a program.
-    fn command_of(&self, op: &Op<'_>) -> Option<(&'static Spec, ArgvBuf)> {
-        let (spec, _) = spec::by_code(op.head.code)?;
-        let args = std::iter::once(spec.name.as_bytes()).chain(op.args.iter());
-        (!self.is_partial && !spec.is_internal()).then(|| (spec, args.collect()))
     }
 
     /// Runs the operation at index `first`, which no single partition can run, and returns its
@@ -215,14 +187,12 @@ impl Retry {
             let home = needs_time(redirect.last_result(first)).then_some(op.head.partition);
             return caller.run(programs, home, (self.allowance, self.period), &self.worker).await;
         }
-        let Some((spec, args)) = self.command_of(&op) else {
+        let Some(mut command) = KeyedRequest::of_op(&op).filter(|_| !self.is_partial) else {
             let mut replies = Replies::default();
             Redis::refuse(&Refusal::Replaced, &mut replies.bytes);
             replies.end();
             return Ok(replies);
         };
-        let OpHead { table, resp3, .. } = op.head;
-        let mut command = KeyedRequest::Command { spec, args, table, resp3, layout: None };
         commit(&mut command, (self.allowance, self.period), &self.worker).await
     }
 }

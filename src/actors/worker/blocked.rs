@@ -4,31 +4,15 @@
 use super::clients::Clients;
 use super::waker::{BlockedWaker, WakeReason};
 use crate::actors::router::Router;
-use quorate_base::ids::{NodeId, PartitionId, Slot, Term};
+use quorate_base::ids::{NodeId, PartitionId, Slot};
 use quorate_cluster::slots::SlotMap;
+use quorate_commands::blocked::wait::LeaderTenure;
 use quorate_store::tables::slot_in;
 use quorate_store::waiters::{PendingKeys, RollCall, Waiter};
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::Arc;
-
-/// A partition's leader, its term, and the link to it. If any of these changes, the leader no
-/// longer has this node's clients in its queues.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct LeaderTenure {
-    leader: NodeId,
-    /// The leader's term.
-    pub term: Term,
-    link: u64,
-}
-
-impl LeaderTenure {
-    /// Returns whether the two differ at most in the link.
-    pub fn has_same_leader(self, other: LeaderTenure) -> bool {
-        (self.leader, self.term) == (other.leader, other.term)
-    }
-}
 
 /// A worker thread's count of blocked clients, and its state for detecting leader changes.
 #[derive(Debug)]
