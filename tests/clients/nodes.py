@@ -89,7 +89,8 @@ def free_ports(count):
 class Cluster:
     """Three nodes, addressed by id."""
 
-    def __init__(self, directory, replicas, durability, sentinel=False, cluster_mode=False, extra=""):
+    def __init__(self, directory, replicas, durability, sentinel=False, cluster_mode=False, extra="",
+                 partitions=PARTITIONS):
         ports = free_ports(3 * NODES)
         client, peer, web = ports[:NODES], ports[NODES : 2 * NODES], ports[2 * NODES :]
         self.sentinel_ports = free_ports(NODES * sentinel)
@@ -105,7 +106,8 @@ class Cluster:
         kept = f"replicas: {replicas}, durability: {durability}"
         lines.append(f"defaults: {{ mode: strong, {kept} }}")
         lines.append(f'data: "{directory / "data"}"')
-        lines.append(f"partitions: {PARTITIONS}")
+        if partitions:
+            lines.append(f"partitions: {partitions}")
         self.directory = directory
         self.file = directory / "cluster.yaml"
         self.file.write_text("\n".join(lines) + "\n" + extra)
@@ -208,10 +210,13 @@ def wait_ready(process, port):
 
 
 @contextlib.contextmanager
-def running(replicas, durability, sentinel=False, cluster_mode=False, extra=""):
-    """Yields a ready cluster, and checks that its nodes exit cleanly afterwards."""
+def running(replicas, durability, sentinel=False, cluster_mode=False, extra="", partitions=PARTITIONS):
+    """Yields a ready cluster, and checks that its nodes exit cleanly afterwards.
+
+    With `partitions=None` the cluster has the default layout, which starts with one partition.
+    """
     with tempfile.TemporaryDirectory() as name:
-        cluster = Cluster(pathlib.Path(name), replicas, durability, sentinel, cluster_mode, extra)
+        cluster = Cluster(pathlib.Path(name), replicas, durability, sentinel, cluster_mode, extra, partitions)
         try:
             for node in range(1, NODES + 1):
                 cluster.start(node)

@@ -1,17 +1,20 @@
 """Long scripts, and pipelines of transactions and pops.
 
-Each figure is the CPU time of the leader alone, because Redis has no followers.
+CPU times are those of the leader alone, because Redis has no followers.
 """
 
+import random
 import subprocess
 import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
 
 from .. import queues
 from ..report import at_most
 from ..resp import Client, encode
-from ..servers import SYNCED
+from ..servers import SPREAD, SYNCED
 from ..suite import Suite, Versus, numbers
 from ..system import Failure
 
@@ -166,3 +169,67 @@ def collections(bench):
             return _measure(server, partial(client.exchange, batches), len(calls))
 
     _compare(bench, "P=100", servers, measure, 1.2)
+
+
+@suite.section(Versus.REDIS)
+def pause(bench):
+    """The longest wait of an INCR on another key, while a script makes a million writes."""
+    def measure(write, server, _seed):
+        with Client(server.port) as script, Client(server.port) as other, ThreadPoolExecutor() as pool:
+            script.call("FLUSHALL")
+            _settle(server)
+            running = pool.submit(script.call, "EVAL", f"for n = 1, 1e6 do redis.call({write}) end", 1, "z")
+            longest = 0
+            while not running.done():
+                start = time.monotonic()
+                other.call("INCR", "other")
+                longest = max(longest, time.monotonic() - start)
+                time.sleep(0.002)
+            running.result()
+        return {"longest wait": longest * 1000}
+
+    servers = bench.pair(SYNCED)
+    for case, write in [("ZADD", "'ZADD', KEYS[1], n, n"), ("SET EX", "'SET', n, n, 'EX', 1000")]:
+        sides = bench.interleave(*[partial(measure, write, server) for server in servers])
+        bench.report.add_rounds(case, {"longest wait": "ms"}, *sides)
+
+
+@suite.section(Versus.REDIS)
+def across(bench):
+    """Requests on two or three random keys of 60 partitions, from 20 clients, for each request."""
+    def multi(one, other, _):
+        return encode("MULTI") + encode("INCR", one) + encode("INCR", other) + encode("EXEC")
+
+    increments = "redis.call('INCR', KEYS[1]) return redis.call('INCR', KEYS[2])"
+    # Each case has a function of two unused or numeric keys and two sets, and the lines of its reply.
+    cases = {
+        "MSET": (lambda one, other, _: encode("MSET", one, 1, other, 1), 1),
+        "MULTI": (multi, 6),
+        "EVAL": (lambda one, other, _: encode("EVAL", increments, 2, one, other), 1),
+        "MSETNX": (lambda one, other, _: encode("MSETNX", f"new{one}", 1, f"new{other}", 1), 1),
+        "COPY": (lambda one, _, sets: encode("COPY", sets[0], f"copy{one}", "REPLACE"), 1),
+        "SUNIONSTORE": (lambda one, _, sets: encode("SUNIONSTORE", f"copy{one}", *sets), 1),
+    }
+    servers, sets = bench.pair(SPREAD), [f"set{n}" for n in range(500)]
+    for server in servers:
+        with Client(server.port) as client:
+            _send_all(client, (("SADD", key, *(f"{key}:{n}" for n in range(20))) for key in sets))
+
+    def measure(request, lines, server, seed):
+        rng, rounds = random.Random(seed), 150
+        with ExitStack() as stack:
+            clients = [stack.enter_context(Client(server.port)) for _ in range(20)]
+
+            def exchange():
+                for _ in range(rounds):
+                    for client in clients:
+                        client.stream.sendall(request(*rng.sample(range(100_000), 2), rng.sample(sets, 2)))
+                    for reply in (client.replies.readline() for client in clients for _ in range(lines)):
+                        if reply.startswith(b"-"):
+                            raise Failure(f"{server.program} replied {reply!r}")
+
+            return _measure(server, exchange, rounds * len(clients), nodes=3)
+
+    for case, (request, lines) in cases.items():
+        sides = bench.interleave(*[partial(measure, request, lines, server) for server in servers])
+        bench.report.add_rounds(case, UNITS, *sides)
