@@ -17,6 +17,7 @@ use quorate_archive::error::ArchiveError;
 use quorate_archive::history::History;
 use quorate_archive::replay::Contents;
 use quorate_base::ids::{Millis, NodeId, PartitionId, TableIndex, TxnId};
+use quorate_batch::encoded_ops::EncodedOps;
 use quorate_batch::machine::StateMachine;
 use quorate_batch::{Batch, Layout, OpHead};
 use quorate_cluster::challenge::{Challenge, ChallengeSide, ClusterSecret};
@@ -164,6 +165,10 @@ fn decode_entry(data: &[u8]) -> Result<(), DamagedAt> {
     while let Some(section) = entry.next_section()? {
         let runs = match section {
             Section::Runs(runs) => runs,
+            Section::Stage(chunk) => match EncodedOps::read(chunk, 0) {
+                Some(ops) => ops,
+                None => continue,
+            },
             Section::Part(part) => {
                 part.participants().for_each(drop);
                 part.locks.iter().for_each(drop);

@@ -12,6 +12,7 @@ use futures::future::select_all;
 use quorate_batch::Op;
 use quorate_commands::latency::SlowArgs;
 use quorate_scripting::call::{CallKind, ScriptCall};
+use quorate_scripting::run_time::CallStatus;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -27,23 +28,6 @@ const RESERVED_TIME_MAX: Duration = Duration::from_secs(1);
 /// A call waits for a permit for this much longer than `limits.script_time`, within which every
 /// running script ends.
 pub const QUEUE_GRACE: Duration = Duration::from_secs(1);
-
-/// The reply of a script that `SCRIPT KILL` or `FUNCTION KILL` has stopped.
-pub const KILLED: &str = "ERR Script killed by user with SCRIPT KILL... It had no effect.";
-
-/// Returns the reply of a script that has run for `limit`.
-pub fn timed_out(limit: Duration) -> String {
-    format!(
-        "ERR the script has run for {} ms (limits.script_time): it had no effect",
-        limit.as_millis()
-    )
-}
-
-/// Logs that a script has run for `lua-time-limit`.
-pub fn log_busy(limit: Duration) {
-    let ms = limit.as_millis();
-    log::warn!(target: "script", "a script has run for {ms} ms: commands on its keys now return BUSY");
-}
 
 /// A handle to a node's permits and running scripts, for any of its threads.
 #[derive(Clone, Debug)]
@@ -148,14 +132,10 @@ impl LongScripts {
 }
 
 impl Listed {
-    /// Returns whether the script must stop.
-    pub fn is_killed(&self) -> bool {
-        self.own.is_killed.load(Ordering::Relaxed)
-    }
-
-    /// Returns the time since the script was listed.
-    pub fn elapsed(&self) -> Duration {
-        self.own.since.elapsed()
+    /// Returns the script's status, with the limits that apply to it.
+    pub fn status(&self, time_max: Duration, busy_after: Duration) -> CallStatus {
+        let is_killed = self.own.is_killed.load(Ordering::Relaxed);
+        CallStatus { elapsed: self.own.since.elapsed(), is_killed, time_max, busy_after }
     }
 }
 

@@ -33,6 +33,7 @@ mod leases;
 mod liveness;
 mod lock_waits;
 mod locks;
+mod long_commits;
 mod long_scripts;
 mod membership;
 mod memory;

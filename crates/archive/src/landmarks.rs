@@ -12,6 +12,7 @@
 //!   not have held all locks at once.
 
 use quorate_base::ids::{Millis, PartitionId, TxnId};
+use quorate_batch::encoded_ops::EncodedOps;
 use quorate_batch::{BatchRef, Layout};
 use quorate_commands::Redis;
 use quorate_commands::spec::effects::{LOAD, landmarks};
@@ -98,6 +99,11 @@ impl LandmarkFinder {
         while let (offset, Some(section)) = (entry.at(), entry.next_section().ok()?) {
             let (commands, txn) = match section {
                 Section::Runs(ops) => (find(ops.decode(layout).ok()?), None),
+                // A script that flushes locks its partition before it stages its writes. The place
+                // is a cut even if the script then aborts.
+                Section::Stage(chunk) => {
+                    (find(EncodedOps::read(chunk, offset)?.decode(layout).ok()?), None)
+                }
                 Section::Part(part) => {
                     let is_sole = part.head.voters == 1 && part.participants().count() == 1;
                     (find(part.ops.decode(layout).ok()?), (!is_sole).then_some(part.head.txn))

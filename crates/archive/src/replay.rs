@@ -15,6 +15,7 @@ use futures::future::try_join_all;
 use futures::{StreamExt, TryStreamExt, stream};
 use quorate_acl::users::Users;
 use quorate_base::ids::{Millis, PartitionId, ReplicaId, TableIndex, TableSet};
+use quorate_base::rules::{Rule, enabled};
 use quorate_commands::Redis;
 use quorate_commands::audit::AuditClass;
 use quorate_commands::catalog::{CatalogQuery, CatalogRecord, CatalogReply};
@@ -244,6 +245,9 @@ impl Contents {
             while replica.tables_mut().free_some() {}
         }
         chain.end.committed.iter().for_each(|txn| replica.apply_early(*txn));
+        if enabled(Rule::ArchiveFinishesStagedWrites) {
+            replica.finish_staged();
+        }
         Ok((index, replica.last_timestamp()))
     }
 

@@ -217,6 +217,16 @@ SealedPartitionsKeepOutcomes,
     LongScriptsEndWithTheirTerm,
     /// A long script aborts the younger ones whose locks it needs.
     OlderScriptsWound,
+    /// A long script whose writes are being applied is not wounded.
+    CommittingScriptsKeepTheirLocks,
+    /// A read of a whole table waits while a long script's writes are being applied.
+    TableReadsWaitForStagedWrites,
+    /// A new leader serves only once it has applied the remaining writes of a long script.
+    NewLeadersFinishStagedWrites,
+    /// A snapshot contains the writes of a long script that are logged but not applied.
+    SnapshotsKeepStagedWrites,
+    /// A restore and a standby apply the remaining writes of a long script that has committed.
+    ArchiveFinishesStagedWrites,
     /// A pipelined pop that need not wait leaves a key to the clients that are blocked on it.
     PopRunsRespectQueues,
 

@@ -7,7 +7,7 @@
 use super::command::CommandGroup;
 use super::spec::{self, effects};
 use quorate_base::ids::{Millis, PartitionId, TableIndex};
-use quorate_batch::Batch;
+use quorate_batch::{Batch, Op};
 use quorate_store::hash::HashRef;
 use quorate_store::key_state::HeldValue;
 use quorate_store::number::parse_int;
@@ -36,22 +36,21 @@ impl ScriptTtls {
         self.expiries.is_empty()
     }
 
-    /// Records the relative TTLs that these effects set. Absolute expiries, as in `EXPIREAT`, are
-    /// ignored because they are never postponed.
-    pub fn record(&mut self, effects: &Batch) {
-        for (timestamp, op) in effects.iter().filter_map(|effect| effects::command(&effect)) {
-            let Some((spec, _)) = spec::by_code(op.head.code) else { continue };
-            let relative = (spec.expiry)(op.args).filter(|(unit, _)| !unit.is_absolute());
-            let expiry =
-                relative.and_then(|(unit, number)| unit.expires_at(parse_int(number)?, timestamp));
-            let Some(expiry) = expiry else { continue };
-            self.expiries.insert(expiry);
-            let ms = expiry.0.saturating_sub(timestamp.0);
-            self.shortest_ms = Some(self.shortest_ms.map_or(ms, |shortest| shortest.min(ms)));
-            if spec.doc.group == CommandGroup::Hash {
-                let key = (op.head.table, op.args.get(0).to_vec());
-                self.fields.entry(key).or_default().extend(op.args.iter().map(<[u8]>::to_vec));
-            }
+    /// Records the relative TTL that an effect sets, if any. An absolute expiry, as in `EXPIREAT`, is
+    /// ignored because it is never postponed.
+    pub fn record(&mut self, effect: &Op<'_>) {
+        let Some((timestamp, op)) = effects::command(effect) else { return };
+        let Some((spec, _)) = spec::by_code(op.head.code) else { return };
+        let relative = (spec.expiry)(op.args).filter(|(unit, _)| !unit.is_absolute());
+        let expiry =
+            relative.and_then(|(unit, number)| unit.expires_at(parse_int(number)?, timestamp));
+        let Some(expiry) = expiry else { return };
+        self.expiries.insert(expiry);
+        let ms = expiry.0.saturating_sub(timestamp.0);
+        self.shortest_ms = Some(self.shortest_ms.map_or(ms, |shortest| shortest.min(ms)));
+        if spec.doc.group == CommandGroup::Hash {
+            let key = (op.head.table, op.args.get(0).to_vec());
+            self.fields.entry(key).or_default().extend(op.args.iter().map(<[u8]>::to_vec));
         }
     }
 

@@ -86,6 +86,8 @@ pub struct Workspace {
     emptied: [bool; TABLES],
     swaps: Option<Swaps>,
     replay: ReplayTime,
+    /// Set if replicas will apply the effects in steps.
+    steps: Option<Box<replay::Steps>>,
     /// The limit on the size of the effects, in bytes.
     bytes_max: usize,
     rng_state: u64,
@@ -110,6 +112,7 @@ impl Workspace {
             emptied: [false; TABLES],
             swaps: None,
             replay: ReplayTime::default(),
+            steps: None,
             bytes_max,
             rng_state: 0,
             is_direct: false,
@@ -341,15 +344,25 @@ impl Workspace {
     /// Adds the relative TTLs that the run has set to `ttls`, so that they can be postponed by the
     /// script's running time.
     pub fn record_ttls(&self, ttls: &mut ScriptTtls) {
-        ttls.record(&self.replaced);
-        ttls.record(&self.effects);
+        self.replaced.iter().chain(self.effects.iter()).for_each(|effect| ttls.record(&effect));
     }
 
     /// Appends effects that postpone the relative TTLs of the run by `ms`, its running time. All of
     /// its keys must be in `partition`. The copies are unusable afterwards.
-    pub fn postpone_ttls(&mut self, ms: u64, partition: PartitionId, source: &mut dyn KeySource) {
+    ///
+    /// There may be millions of effects, so `pace` is called for each.
+    pub fn postpone_ttls(
+        &mut self,
+        ms: u64,
+        partition: PartitionId,
+        source: &mut dyn KeySource,
+        pace: &dyn Fn(),
+    ) {
         let mut ttls = ScriptTtls::default();
-        self.record_ttls(&mut ttls);
+        for effect in self.replaced.iter().chain(self.effects.iter()) {
+            pace();
+            ttls.record(&effect);
+        }
         if !ttls.are_shortened_by(ms) || self.swaps.is_some() {
             return;
         }
@@ -405,11 +418,19 @@ impl Workspace {
         self.overlay.clear();
     }
 
+    /// Drops one copy, or a part of a large one. Returns false if none is left. The other copies are
+    /// unusable afterwards.
+    pub fn drop_next_copy(&mut self) -> bool {
+        self.overlay.free_some()
+    }
+
     /// Resets the workspace for the next run.
     pub fn clear(&mut self) {
         let buffers = self.effects.capacity() + self.command.capacity();
-        let is_unusual =
-            !self.replaced.is_empty() || !self.unlogged.is_empty() || self.swaps.is_some();
+        let is_unusual = !self.replaced.is_empty()
+            || !self.unlogged.is_empty()
+            || self.swaps.is_some()
+            || self.steps.is_some();
         if buffers > RETAINED_BYTES_MAX || is_unusual {
             return *self = self.fork();
         }

@@ -41,6 +41,8 @@ pub struct Interpreter {
     memory_max: usize,
     hash_seed: u64,
     runtime: Option<LuaRuntime>,
+    /// Whether a run's garbage stays until [`Interpreter::collect_garbage`].
+    defers_collection: bool,
 }
 
 /// A sandboxed Lua state and its cache of compiled sources.
@@ -76,7 +78,20 @@ impl Interpreter {
     /// `hash_seed` must be unpredictable to clients. It determines the iteration order of large
     /// tables.
     pub fn new(memory_max: usize, hash_seed: u64) -> Interpreter {
-        Interpreter { memory_max, hash_seed, runtime: None }
+        Interpreter { memory_max, hash_seed, runtime: None, defers_collection: false }
+    }
+
+    /// Leaves the garbage of the following runs to [`Interpreter::collect_garbage`]. A run otherwise
+    /// frees it at its end, which takes 100 ms for a million strings.
+    pub fn defer_collection(&mut self) {
+        self.defers_collection = true;
+    }
+
+    /// Frees the garbage of earlier runs. Calls `is_late` between steps, and stops if it returns true.
+    pub fn collect_garbage(&mut self, is_late: &dyn Fn() -> bool) {
+        if let Some(runtime) = &mut self.runtime {
+            runtime.collect(Some(&mut LoadingHost { polls_left: usize::MAX, is_late }));
+        }
     }
 
     /// Compiles and caches a script. Compilation of a large source is aborted once `is_late`
@@ -184,11 +199,13 @@ impl Interpreter {
         runtime.short_stride_runs += usize::from(budget.stride() < SHORT_STRIDE);
         if budget.interrupted() == Some(Interrupted::OutOfMemory) {
             self.runtime = None;
-        } else if budget.used()
-            > 2 * runtime.used_after_collection + GARBAGE_BYTES_MAX.min(meter::limits().least / 2)
-            || runtime.short_stride_runs > SHORT_STRIDE_RUNS_MAX
-        {
-            runtime.collect();
+            return;
+        }
+        let garbage_max = GARBAGE_BYTES_MAX.min(meter::limits().least / 2);
+        let is_due = budget.used() > 2 * runtime.used_after_collection + garbage_max
+            || runtime.short_stride_runs > SHORT_STRIDE_RUNS_MAX;
+        if is_due && !self.defers_collection {
+            runtime.collect(None);
         }
     }
 }
@@ -293,8 +310,8 @@ impl LuaRuntime {
 
     /// Frees all garbage left by earlier runs.
     #[cold]
-    fn collect(&mut self) {
-        let collected = self.state.enter(None, usize::MAX, |lua| {
+    fn collect(&mut self, host: Option<&mut dyn Host>) {
+        let collected = self.state.enter(host, usize::MAX, |lua| {
             for fixture in [RegistrySlot::Callback, RegistrySlot::Numbered] {
                 lua.push_bool(false);
                 lua.store_in_registry(fixture);

@@ -6,6 +6,8 @@
 
 mod scripts;
 
+pub(crate) use self::scripts::Phase;
+
 use self::scripts::LongScripts;
 use crate::effect::PartitionEffect;
 use quorate_base::ids::{Age, Millis, NodeId, PartitionId, TableIndex, TableSet, Term, TxnId};
@@ -212,11 +214,13 @@ impl Locks {
         // An acknowledged write may still be an intent here, so even a read of the whole partition
         // must wait for intents.
         if covers_partition::<M>(op) {
-            // A long script has written nothing to the tables yet.
+            // A long script writes nothing to the tables before its commit.
             if M::scope(op.head.code) == Scope::PartitionRead
                 && access == Access::Read
                 && self.held.is_empty()
                 && !self.scripts.is_empty()
+                && !(self.scripts.is_any_committing()
+                    && enabled(Rule::TableReadsWaitForStagedWrites))
             {
                 return false;
             }

@@ -45,6 +45,10 @@ const RENEW_BELOW_MS: u64 = 150;
 /// The number of raft ticks after which waiting outcome markers get their own entry.
 const MARKER_TICKS_MAX: u8 = 2;
 
+/// The number of staged chunks that a new leader applies per entry. Its partition is unavailable
+/// meanwhile, so it takes longer steps than the script's own leader.
+const SETTLING_STEPS: usize = 8;
+
 /// The action to run after a mutation is committed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Completion {
@@ -188,6 +192,8 @@ pub struct ProposalPipeline {
     finishing: BTreeMap<TxnId, u64>,
     /// The last term in which this replica has proposed its writer id.
     writer_term: u64,
+    /// The last entry that this replica has proposed for an earlier leader's staged writes.
+    settling: Option<Position>,
     /// Whether the partition is about to continue without a log, so that it must stop proposing.
     pub(crate) is_closing: bool,
 }
@@ -225,6 +231,7 @@ impl ProposalPipeline {
             batch: None,
             finishing: BTreeMap::new(),
             writer_term: 0,
+            settling: None,
             is_closing: false,
         }
     }
@@ -400,6 +407,9 @@ impl ProposalPipeline {
             Mutation::Applied(txns, from) => self.writer.applied(&txns, from),
             Mutation::Watermarks(watermarks, from) => self.writer.low_watermarks(&watermarks, from),
             Mutation::Began(node, incarnation) => self.writer.new_incarnation(node, incarnation),
+            Mutation::Stage(chunk) => self.writer.stage(&chunk),
+            Mutation::ApplyStaged => self.writer.apply_staged(),
+            Mutation::DiscardStaged => self.writer.discard_staged(),
         }
         self.completions.push(completion);
     }
@@ -454,6 +464,21 @@ impl ProposalPipeline {
             let position = self.group.propose(entry.take(Millis(0)));
             self.writer_term = position.map_or(self.writer_term, |position| position.term);
         }
+    }
+
+    /// Proposes the next steps of an earlier leader's staged writes, or their removal unless they
+    /// are `committed`. Does nothing while the previous such entry is in flight.
+    pub(crate) fn propose_settlement(&mut self, committed: bool) {
+        let (term, applied) = (self.group.term(), self.group.applied_index());
+        if self.settling.is_some_and(|last| last.term == term && last.index > applied) {
+            return;
+        }
+        let mut entry = EntryWriter::new();
+        match committed {
+            true => (0..limit(SETTLING_STEPS, 1)).for_each(|_| entry.apply_staged()),
+            false => entry.discard_staged(),
+        }
+        self.settling = self.group.propose(entry.take(Millis(0)));
     }
 
     /// Proposes an entry with only the new state of the replicas' comparison, and returns its

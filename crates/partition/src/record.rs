@@ -90,6 +90,9 @@ enum SectionKind {
     Time = 12,
     Executed = 13,
     Comparison = 14,
+    Stage = 15,
+    ApplyStaged = 16,
+    DiscardStaged = 17,
 }
 
 /// A builder that collects mutations for the next entry. It is reusable: [`EntryWriter::take`]
@@ -246,6 +249,22 @@ impl EntryWriter {
         });
     }
 
+    /// Appends a chunk of [staged writes](crate::replica::StagedWrites), in the layout of a runs
+    /// section.
+    pub fn stage(&mut self, chunk: &[u8]) {
+        self.section(SectionKind::Stage, |out| out.extend_from_slice(chunk));
+    }
+
+    /// Appends the step that runs the first staged chunk.
+    pub fn apply_staged(&mut self) {
+        self.section(SectionKind::ApplyStaged, |_| {});
+    }
+
+    /// Appends the removal of the staged chunks of a script that has not committed.
+    pub fn discard_staged(&mut self) {
+        self.section(SectionKind::DiscardStaged, |_| {});
+    }
+
     /// Requires the open entry to be synced before it is acknowledged.
     pub fn sync(&mut self) {
         self.synced = true;
@@ -360,6 +379,12 @@ pub enum Section<'a> {
     Executed,
     /// The new state of the replicas' comparison.
     Comparison(Box<Comparison>),
+    /// A chunk of [staged writes](crate::replica::StagedWrites), for [`EncodedOps::read`].
+    Stage(&'a [u8]),
+    /// The step that runs the first staged chunk.
+    ApplyStaged,
+    /// The removal of the staged chunks of a script that has not committed.
+    DiscardStaged,
 }
 
 impl<'a> Entry<'a> {
@@ -436,6 +461,13 @@ impl<'a> Entry<'a> {
             }
             kind if kind == SectionKind::Part as u8 => {
                 PreparedPart::read(content, at).map(Section::Part)
+            }
+            kind if kind == SectionKind::Stage as u8 => Some(Section::Stage(content)),
+            kind if kind == SectionKind::ApplyStaged as u8 => {
+                content.is_empty().then_some(Section::ApplyStaged)
+            }
+            kind if kind == SectionKind::DiscardStaged as u8 => {
+                content.is_empty().then_some(Section::DiscardStaged)
             }
             kind => return Err(damaged(&format!("unknown section kind {kind}"))),
         };

@@ -37,6 +37,7 @@ mod intents;
 mod locked;
 mod outcomes;
 mod prepares;
+mod staged;
 mod state;
 mod txn_table;
 
@@ -45,12 +46,14 @@ pub use self::inheritance::Inheritance;
 pub use self::intents::Intent;
 pub(crate) use self::outcomes::Outcome;
 pub use self::outcomes::Outcomes;
+pub use self::staged::StagedWrites;
 pub(crate) use self::state::{MAGIC, SnapshotHead, VERSION};
 pub use self::txn_table::TxnTable;
 
 use self::engine::PREFETCHED_OPS;
 use crate::prefetch::prefetch_further_keys;
 use crate::record::{Entry, Section};
+use bytes::Bytes;
 use quorate_base::ids::{
     Incarnation, Millis, NodeId, PartitionId, ReplicaId, TABLES, TableIndex, TxnId,
 };
@@ -98,6 +101,12 @@ pub enum Mutation<'a> {
     /// Records a node's new incarnation. Transactions of its earlier incarnations can no longer
     /// prepare.
     Began(NodeId, Incarnation),
+    /// Adds a chunk of encoded operations to the [`StagedWrites`].
+    Stage(Bytes),
+    /// Runs the first staged chunk, which commits all of them.
+    ApplyStaged,
+    /// Drops the staged chunks, unless they are committed.
+    DiscardStaged,
 }
 
 /// The result of applying a mutation.
@@ -178,6 +187,8 @@ pub struct Replica<M> {
     pub engine: Engine<M>,
     /// The prepared and the finished transactions.
     pub txns: TxnTable,
+    /// The writes of a long script that are logged but not applied yet.
+    pub staged: StagedWrites,
     /// The state of the comparison with the other replicas, as the leader has logged it.
     pub comparison: Box<Comparison>,
     /// The number of comparison rounds that had begun in the snapshot that was loaded, if any.
@@ -187,6 +198,8 @@ pub struct Replica<M> {
 
     /// The total number of items in the snapshot in progress, if there is one.
     snapshot: Option<u64>,
+    /// The staged chunks that this snapshot has yet to copy.
+    snapshot_staged: StagedWrites,
     /// The partitions whose keys this replica began with. See [`inheritance`].
     parents: Vec<PartitionId>,
     is_keyless: bool,
@@ -203,10 +216,12 @@ impl<M: StateMachine> Replica<M> {
             id,
             engine: Engine::new(hasher),
             txns: TxnTable::new(hasher),
+            staged: StagedWrites::default(),
             comparison: Box::default(),
             loaded_in_round: None,
             timestamp: Millis(0),
             snapshot: None,
+            snapshot_staged: StagedWrites::default(),
             parents: Vec::new(),
             is_keyless: false,
             restored_progress: None,
@@ -376,6 +391,14 @@ impl<M: StateMachine> Replica<M> {
                     answers.comparison = Some(std::mem::replace(&mut self.comparison, comparison));
                     continue;
                 }
+                Section::Stage(chunk) => {
+                    let pushed = self.staged.push_checked::<M>(chunk);
+                    pushed.map_err(|problem| DamagedAt::new(at, problem))?;
+                    answers.applied.push(Applied::Done);
+                    continue;
+                }
+                Section::ApplyStaged => Mutation::ApplyStaged,
+                Section::DiscardStaged => Mutation::DiscardStaged,
                 Section::Decide(txn, decision) => Mutation::Decide(txn, decision),
                 Section::Applied(txns, from) => Mutation::Applied(txns, from),
                 Section::Watermarks(watermarks, from) => Mutation::Watermarks(watermarks, from),
@@ -500,6 +523,18 @@ impl<M: StateMachine> Replica<M> {
             }
             Mutation::Began(node, incarnation) => {
                 self.txns.finished.begin(node, incarnation);
+                Applied::Done
+            }
+            Mutation::Stage(chunk) => {
+                self.staged.chunks.push_back(chunk);
+                Applied::Done
+            }
+            Mutation::ApplyStaged => {
+                self.apply_staged(timestamp);
+                Applied::Done
+            }
+            Mutation::DiscardStaged => {
+                self.staged.discard();
                 Applied::Done
             }
         }

@@ -221,6 +221,7 @@ impl<M: StateMachine> Restorer<M> {
             BlockKind::Intent => self.on_state(|replica| replica.txns.restore_intent::<M>(content)),
             BlockKind::Outcome => self.on_state(|replica| replica.txns.restore_outcome(content)),
             BlockKind::Watermark => self.on_state(|replica| replica.restore_progress(content)),
+            BlockKind::Staged => self.on_state(|replica| replica.restore_chunk(content)),
             BlockKind::FinishedTxns => {
                 self.on_state(|replica| replica.txns.restore_finished(content))
             }

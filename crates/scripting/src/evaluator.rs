@@ -32,7 +32,7 @@ const WRITES_TOO_SLOW: &[u8] =
 /// The per-thread executor of scripts.
 #[derive(Debug)]
 pub struct Evaluator {
-    interpreter: Interpreter,
+    pub(crate) interpreter: Interpreter,
     pub(crate) workspace: Workspace,
     pub(crate) slot_map: SlotMap,
     pub(crate) hasher: KeyHasher,

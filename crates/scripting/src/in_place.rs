@@ -168,11 +168,7 @@ impl Evaluator {
     }
 
     /// Commits the run's effects, or undoes the run if they do not fit in the tables.
-    pub(crate) fn commit(
-        &mut self,
-        index: usize,
-        site: &mut InPlace<'_, Redis>,
-    ) -> Result<(), Refusal> {
+    fn commit(&mut self, index: usize, site: &mut InPlace<'_, Redis>) -> Result<(), Refusal> {
         let workspace = &mut self.workspace;
         let sent = workspace.adds_data().then(|| workspace.effects().bytes());
         let admitted = site.admit(workspace.is_heavy(), sent, || workspace.growth());

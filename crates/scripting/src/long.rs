@@ -2,13 +2,14 @@
 //! it writes.
 //!
 //! BullMQ's `drain` of 500,000 jobs is the typical case. It names three million keys, all in one
-//! partition. [`LongScript`] locks them as the script proceeds, and this module runs the calls and
-//! commits their effects.
+//! partition. [`LongScript`] locks them as the script proceeds, this module runs the calls, and
+//! [`LongCommit`] logs and applies their effects.
 //!
 //! The request is a batch of one operation. It carries the source text of its scripts, and has one
 //! more argument in front: the time limit in milliseconds, as 8 little-endian bytes.
 //!
-//! The leader gives the program *turns*. A turn runs one slice, or only checks for a lock.
+//! The leader gives the program *turns*. A turn runs one slice or one step of the commit, or only
+//! checks for a lock.
 //!
 //! The calls of a `MULTI` share one workspace, so a single call cannot be undone. If a call is killed
 //! or reaches a limit, the program starts again and skips that call.
@@ -20,6 +21,7 @@ use crate::call::{
 use crate::coroutine::{Coroutine, Slice, Slices};
 use crate::evaluator::CallOutcome;
 use crate::job::{Job, REFRESHES_MAX};
+use crate::run_time::{CallStatus, KILLED, Verdict, Watchdog, timed_out};
 use crate::schedule::with_sources;
 use crate::tally::CommandTally;
 use crate::transaction::{Transaction, is_transaction, visit_keys};
@@ -32,16 +34,20 @@ use quorate_batch::source::KeySource;
 use quorate_batch::{Batch, Op, OpHead, OpResult, Replies};
 use quorate_commands::Redis;
 use quorate_commands::reply::Reply;
-use quorate_partition::bucket::{Bucket, Executed, LongScript, Outbox, ScriptStatus};
+use quorate_partition::bucket::{
+    Bucket, CommitStatus, Executed, LongCommit, LongScript, Outbox, ScriptEffects, ScriptStatus,
+};
 use quorate_store::key_state::HeldValue;
 use quorate_store::tables::KeyRef;
 use quorate_txn::protocol::LockKey;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
+use std::mem::take;
 use std::rc::Rc;
 use std::time::Duration;
 
-const KEYS_PER_CLOCK_CHECK: usize = 256;
+/// The number of keys or effects that the work around a script handles between two clock checks.
+const ITEMS_PER_CLOCK_CHECK: usize = 256;
 
 /// Returns the batch that runs `program` at the leader of `home`, for at most `time_max`.
 pub fn request(
@@ -101,6 +107,20 @@ pub struct LongRun {
     /// The run in progress, or `None` if the next turn starts one.
     run: Option<Coroutine<RunEnd>>,
     refreshes: u32,
+    watchdog: Watchdog,
+    /// The commit of a run that has ended, with the run's commands.
+    commit: Option<(LongCommit, CommandTally)>,
+}
+
+/// The facts about a long program that only its caller knows, at the start of a turn.
+#[derive(Clone, Copy, Debug)]
+pub struct TurnStatus {
+    /// Whether the client may have given up. It must not find the program's writes appearing later.
+    pub is_abandoned: bool,
+    /// Whether the request's own time limit has passed.
+    pub needs_time: bool,
+    /// The status of the running call, once [`Turn::Running`] has reported that call.
+    pub call: Option<CallStatus>,
 }
 
 /// The state that a run shares with its [`LongRun`].
@@ -116,8 +136,8 @@ struct Program {
 }
 
 enum RunEnd {
-    /// The program has this answer. Its effects and its tally are in the evaluator.
-    Done(Box<Evaluator>, Vec<u8>),
+    /// The program has run to its end.
+    Done(Box<(LongCommit, CommandTally)>),
     /// A call has been stopped.
     Restart,
     NeedsLocks,
@@ -126,12 +146,12 @@ enum RunEnd {
 /// The state of a long program after a turn.
 #[derive(Debug)]
 pub enum Turn {
-    /// It can continue at once.
+    /// The [current call](LongRun::current_call) can continue at once.
     Running,
-    /// It waits for a lock.
+    /// It waits for a lock or for the log.
     Waiting,
-    /// It starts again at a new timestamp, and its time counts afresh.
-    Refreshed,
+    /// It can continue at once, but no call is running. The time of the next call counts afresh.
+    Between,
     /// It has ended, and has run these commands.
     Ended(Executed, CommandTally),
 }
@@ -171,7 +191,8 @@ impl LongRun {
         let (keys, current, stopped) = (RefCell::new(keys), Cell::new(0), RefCell::default());
         let program =
             Rc::new(Program { transaction, is_transaction, home, keys, current, stopped });
-        Ok(LongRun { batch, program, evaluator: evaluator.fork(), run: None, refreshes: 0 })
+        let (evaluator, watchdog) = (evaluator.fork(), Watchdog::default());
+        Ok(LongRun { batch, program, evaluator, run: None, refreshes: 0, watchdog, commit: None })
     }
 
     /// Returns the call that is running, with its index.
@@ -180,50 +201,76 @@ impl LongRun {
         (index, self.program.transaction.calls.ops().op(index))
     }
 
-    /// Makes the running call fail with `error` as its reply, without any effect.
-    pub fn stop(&mut self, error: &str) {
-        let mut answer = Vec::new();
-        Reply::new(&mut answer, false).error(error);
-        self.program.stopped.borrow_mut().insert(self.program.current.get(), answer);
-        self.run = None;
-    }
-
-    /// Makes requests for the program's keys fail with `-BUSY`.
-    pub fn mark_busy(&self, bucket: &mut Bucket<Redis>) {
-        bucket.mark_script_busy(&self.program.keys.borrow());
-    }
-
-    /// Ends the program without any effect. Its sender tries again, with more time if `needs_time`.
-    pub fn abandon(
+    /// Takes one turn: enforces the limits, and runs a slice or a step of the commit.
+    pub fn turn(
         &mut self,
-        needs_time: bool,
         bucket: &mut Bucket<Redis>,
+        (slice, status): (Slice, TurnStatus),
+        now: Now,
         out: &mut Outbox,
     ) -> Turn {
-        let batch = self.end(bucket, out);
-        let executed = if needs_time { answered(batch, &[NEEDS_TIME]) } else { aborted(batch) };
-        Turn::Ended(executed, CommandTally::default())
+        let may_abort = self.commit.as_ref().is_none_or(|(commit, _)| commit.may_abort());
+        let progress = if status.is_abandoned && may_abort {
+            Progress::Aborted
+        } else if self.commit.is_some() {
+            self.commit_step(bucket, now, out)
+        } else if status.needs_time {
+            Progress::Answered(vec![NEEDS_TIME])
+        } else if status.call.is_some_and(|call| self.enforce_limits(call, bucket)) {
+            Progress::Turn(Turn::Between)
+        } else {
+            self.run_slice(bucket, slice, now, out)
+        };
+        let (executed, tally) = match progress {
+            Progress::Turn(turn) => return turn,
+            Progress::Aborted => (aborted(take(&mut self.batch)), CommandTally::default()),
+            Progress::Answered(answer) => {
+                (answered(take(&mut self.batch), &answer), CommandTally::default())
+            }
+            Progress::Committed(executed, tally) => (executed, tally),
+        };
+        self.run = None;
+        bucket.end_script(&self.program.keys.borrow(), now, out);
+        Turn::Ended(executed, tally)
+    }
+
+    /// Returns whether the running call has been stopped, without any effect.
+    fn enforce_limits(&mut self, status: CallStatus, bucket: &mut Bucket<Redis>) -> bool {
+        let error = match self.watchdog.check(status) {
+            Verdict::Continue => return false,
+            Verdict::MarkBusy => {
+                bucket.mark_script_busy(&self.program.keys.borrow());
+                return false;
+            }
+            Verdict::Killed => KILLED.to_owned(),
+            Verdict::OutOfTime => timed_out(status.time_max),
+        };
+        let mut answer = Vec::new();
+        Reply::new(&mut answer, false).error(&error);
+        self.program.stopped.borrow_mut().insert(self.program.current.get(), answer);
+        self.run = None;
+        true
     }
 
     /// Runs the program for one slice, if it has the locks that it needs.
-    pub fn turn(
+    fn run_slice(
         &mut self,
         bucket: &mut Bucket<Redis>,
         slice: Slice,
         now: Now,
         out: &mut Outbox,
-    ) -> Turn {
+    ) -> Progress {
         if !self.program.is_transaction
             && let Some(answer) = self.program.stopped.take().remove(&0)
         {
-            return self.answer(&answer, bucket, out);
+            return Progress::Answered(answer);
         }
         let status = bucket.begin_turn(&mut self.program.keys.borrow_mut(), now, out);
         match status {
             ScriptStatus::Ready => {}
-            ScriptStatus::Waiting => return Turn::Waiting,
-            ScriptStatus::Refused(refusal) => return self.refuse(&refusal, bucket, out),
-            ScriptStatus::Aborted => return self.abandon(false, bucket, out),
+            ScriptStatus::Waiting => return Progress::Turn(Turn::Waiting),
+            ScriptStatus::Refused(refusal) => return Progress::refused(&refusal),
+            ScriptStatus::Aborted => return Progress::Aborted,
         }
         if self.run.is_none() {
             let (program, evaluator) = (self.program.clone(), Box::new(self.evaluator.fork()));
@@ -231,60 +278,60 @@ impl LongRun {
         }
         let end = self.run.as_mut().map(|run| run.resume(slice));
         bucket.end_turn(&mut self.program.keys.borrow_mut());
-        let Some(end) = end else { return self.refuse(&Refusal::Exhausted, bucket, out) };
-        let Some(end) = end else { return Turn::Running };
+        let Some(end) = end else { return Progress::refused(&Refusal::Exhausted) };
+        let Some(end) = end else { return Progress::Turn(Turn::Running) };
         self.run = None;
         match end {
-            RunEnd::Restart => Turn::Running,
-            RunEnd::NeedsLocks => self.answer(&[NEEDS_LOCKS], bucket, out),
+            RunEnd::Restart => Progress::Turn(Turn::Running),
+            RunEnd::NeedsLocks => Progress::Answered(vec![NEEDS_LOCKS]),
             RunEnd::Done(..)
                 if self.refreshes < REFRESHES_MAX && self.program.keys.borrow().is_stale() =>
             {
                 self.refreshes += 1;
                 self.program.keys.borrow_mut().restart();
-                Turn::Refreshed
+                Progress::Turn(Turn::Between)
             }
-            RunEnd::Done(evaluator, answer) => self.commit(*evaluator, answer, bucket, now, out),
+            RunEnd::Done(commit) => {
+                self.commit = Some(*commit);
+                Progress::Turn(Turn::Between)
+            }
         }
     }
 
-    fn commit(
-        &mut self,
-        mut evaluator: Evaluator,
-        answer: Vec<u8>,
-        bucket: &mut Bucket<Redis>,
-        now: Now,
-        out: &mut Outbox,
-    ) -> Turn {
-        let (batch, mut replies) = (self.end(bucket, out), Replies::default());
-        let mut site = bucket.in_place(&replies, now);
-        site.adopt(self.program.home);
-        match evaluator.commit(0, &mut site) {
-            Ok(()) => replies.bytes = answer,
+    fn commit_step(&mut self, bucket: &mut Bucket<Redis>, now: Now, out: &mut Outbox) -> Progress {
+        let Some((commit, tally)) = &mut self.commit else { unreachable!("the run has ended") };
+        match bucket.commit_step(&self.program.keys.borrow(), commit, &mut self.batch, now, out) {
+            CommitStatus::Running => Progress::Turn(Turn::Between),
+            CommitStatus::Waiting => Progress::Turn(Turn::Waiting),
             // The commit protocol reports the error of a transaction.
-            Err(_) if self.program.is_transaction => replies.bytes.push(NEEDS_LOCKS),
-            Err(refusal) => Redis::refuse(&refusal, &mut replies.bytes),
+            CommitStatus::Refused(_) if self.program.is_transaction => {
+                Progress::Answered(vec![NEEDS_LOCKS])
+            }
+            CommitStatus::Refused(refusal) => Progress::refused(&refusal),
+            CommitStatus::Aborted => Progress::Aborted,
+            CommitStatus::Ended(parked) => {
+                Progress::Committed(Executed::Parked(parked), take(tally))
+            }
         }
-        replies.end();
-        Turn::Ended(site.end(batch, replies), evaluator.buffers.tally)
     }
+}
 
-    fn refuse(&mut self, refusal: &Refusal, bucket: &mut Bucket<Redis>, out: &mut Outbox) -> Turn {
+/// The result of a turn's work. All but the first end the program.
+enum Progress {
+    Turn(Turn),
+    /// The program has had no effect, and its sender may try again.
+    Aborted,
+    /// The program has had no effect, and has this answer.
+    Answered(Vec<u8>),
+    /// The program has proposed its commit.
+    Committed(Executed, CommandTally),
+}
+
+impl Progress {
+    fn refused(refusal: &Refusal) -> Progress {
         let mut answer = Vec::new();
         Redis::refuse(refusal, &mut answer);
-        self.answer(&answer, bucket, out)
-    }
-
-    /// Ends the program without any effect.
-    fn answer(&mut self, answer: &[u8], bucket: &mut Bucket<Redis>, out: &mut Outbox) -> Turn {
-        Turn::Ended(answered(self.end(bucket, out), answer), CommandTally::default())
-    }
-
-    /// Stops the run, releases the locks, and returns the request.
-    fn end(&mut self, bucket: &mut Bucket<Redis>, out: &mut Outbox) -> Batch {
-        self.run = None;
-        bucket.end_script(&self.program.keys.borrow(), out);
-        std::mem::take(&mut self.batch)
+        Progress::Answered(answer)
     }
 }
 
@@ -293,10 +340,13 @@ impl Program {
     fn run(&self, mut evaluator: Box<Evaluator>, mut slices: &Slices<'_>) -> RunEnd {
         let Transaction { calls, watched } = &self.transaction;
         if !watched.iter().all(|(_, key)| self.keys.borrow().is_unchanged(key)) {
-            return RunEnd::Done(evaluator, vec![WATCH_FAILED]);
+            let commit = LongCommit::new(take_effects(&mut evaluator), vec![WATCH_FAILED]);
+            return RunEnd::Done(Box::new((commit, CommandTally::default())));
         }
-        let mut source =
-            WaitingSource { keys: &self.keys, slices, opened: 0, table_reply: Vec::new() };
+        evaluator.workspace.divide_effects();
+        evaluator.interpreter.defer_collection();
+        let pace = Pace { slices, items: Cell::new(0) };
+        let mut source = WaitingSource { keys: &self.keys, pace: &pace, table_reply: Vec::new() };
         let (mut tally, mut answers) = (CommandTally::default(), vec![EXECUTED]);
         for (index, call) in calls.ops().iter().enumerate() {
             let mut answer = self.stopped.borrow().get(&index).cloned().unwrap_or_default();
@@ -327,19 +377,42 @@ impl Program {
                 return RunEnd::NeedsLocks;
             }
         }
-        let age_ms = self.keys.borrow().age_ms();
-        evaluator.workspace.postpone_ttls(age_ms, self.home, &mut source);
-        evaluator.buffers.tally = tally;
-        RunEnd::Done(evaluator, answers)
+        // Freeing a million strings or keys at once would stall the thread as much as writing them.
+        evaluator.interpreter.collect_garbage(&|| { slices }.is_late(false));
+        let (age_ms, growth) = (self.keys.borrow().age_ms(), evaluator.workspace.growth());
+        evaluator
+            .workspace
+            .postpone_ttls(age_ms, self.home, &mut source, &|| _ = pace.is_stopped());
+        let effects = ScriptEffects { growth, ..take_effects(&mut evaluator) };
+        while evaluator.workspace.drop_next_copy() && !pace.is_stopped() {}
+        RunEnd::Done(Box::new((LongCommit::new(effects, answers), tally)))
+    }
+}
+
+fn take_effects(Evaluator { workspace, .. }: &mut Evaluator) -> ScriptEffects {
+    let (ops, breaks) = workspace.take_divided_effects();
+    ScriptEffects { ops, breaks, growth: workspace.growth(), adds_data: workspace.adds_data() }
+}
+
+/// The pauses of work that handles many small items outside the Lua interpreter.
+struct Pace<'a> {
+    slices: &'a Slices<'a>,
+    items: Cell<usize>,
+}
+
+impl Pace<'_> {
+    /// Counts an item, and pauses if the slice is over. Returns whether the run must stop.
+    #[inline]
+    fn is_stopped(&self) -> bool {
+        self.items.set(self.items.get() + 1);
+        self.items.get().is_multiple_of(ITEMS_PER_CLOCK_CHECK) && { self.slices }.is_late(false)
     }
 }
 
 /// The keys of a long script, as a source that pauses the run until it has each lock.
 struct WaitingSource<'a> {
     keys: &'a RefCell<LongScript<Redis>>,
-    slices: &'a Slices<'a>,
-    /// The number of keys that have been opened.
-    opened: usize,
+    pace: &'a Pace<'a>,
     table_reply: Vec<u8>,
 }
 
@@ -348,7 +421,7 @@ impl WaitingSource<'_> {
     fn wait_for(&self, open: impl Fn(&mut LongScript<Redis>) -> Option<Millis>) -> Option<Millis> {
         loop {
             let timestamp = open(&mut self.keys.borrow_mut());
-            if timestamp.is_some() || !self.keys.borrow().must_wait() || !self.slices.pause() {
+            if timestamp.is_some() || !self.keys.borrow().must_wait() || !self.pace.slices.pause() {
                 return timestamp;
             }
         }
@@ -358,8 +431,7 @@ impl WaitingSource<'_> {
 impl KeySource for WaitingSource<'_> {
     fn open(&mut self, partition: PartitionId, key: KeyRef<'_>) -> Option<Millis> {
         // A single step may open millions of keys, as the postponement of TTLs does.
-        self.opened += 1;
-        if self.opened.is_multiple_of(KEYS_PER_CLOCK_CHECK) && self.slices.is_late(false) {
+        if self.pace.is_stopped() {
             return None;
         }
         self.wait_for(|keys| keys.open(partition, key))

@@ -1,4 +1,4 @@
-//! Accounts for the time that the calls of a [job](crate::job) have run.
+//! The limits on the time of long calls, both at their leader and in a [job](crate::job).
 //!
 //! A call under locks runs many times: once for each round of missing keys, and again after a lost
 //! lock. All of these runs count against `limits.script_time`, or a script that always finds one more
@@ -9,6 +9,68 @@ use std::time::Duration;
 
 /// A batch of independent calls is split once they have run for this long in total.
 const BATCH_TIME_MAX: Duration = Duration::from_secs(1);
+
+/// A batch is split once one call has delayed the other calls, and held their keys, for this long.
+pub const SPLIT_AFTER: Duration = Duration::from_millis(250);
+
+/// The reply of a script that `SCRIPT KILL` or `FUNCTION KILL` has stopped.
+pub(crate) const KILLED: &str = "ERR Script killed by user with SCRIPT KILL... It had no effect.";
+
+/// Returns the reply of a script that has run for `limit`.
+pub(crate) fn timed_out(limit: Duration) -> String {
+    let ms = limit.as_millis();
+    format!("ERR the script has run for {ms} ms (limits.script_time): it had no effect")
+}
+
+/// The state of a long call before one of its slices, with the limits that apply to it.
+#[derive(Clone, Copy, Debug)]
+pub struct CallStatus {
+    /// The time since the call's first slice.
+    pub elapsed: Duration,
+    /// Whether `SCRIPT KILL` or `FUNCTION KILL` has chosen the call.
+    pub is_killed: bool,
+    /// The time after which the run ends.
+    pub time_max: Duration,
+    /// The time after which requests for the call's keys fail with `-BUSY` (`lua-time-limit`).
+    pub busy_after: Duration,
+}
+
+/// The action that a long call's status requires.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Verdict {
+    /// Run the slice.
+    Continue,
+    /// Make requests for the call's keys fail with `-BUSY`, and run the slice.
+    MarkBusy,
+    /// Stop the call, because it has been killed.
+    Killed,
+    /// End the run, because it has reached its time limit.
+    OutOfTime,
+}
+
+/// The check that precedes each slice of a long program.
+#[derive(Debug, Default)]
+pub struct Watchdog {
+    is_busy: bool,
+}
+
+impl Watchdog {
+    /// Returns the action for a call's status. It is [`Verdict::MarkBusy`] at most once.
+    pub fn check(&mut self, status: CallStatus) -> Verdict {
+        if status.is_killed {
+            Verdict::Killed
+        } else if status.elapsed >= status.time_max {
+            Verdict::OutOfTime
+        } else if status.elapsed >= status.busy_after && !self.is_busy {
+            self.is_busy = true;
+            let ms = status.busy_after.as_millis();
+            log::warn!(target: "script", "a script has run for {ms} ms: commands on its keys now return BUSY");
+            Verdict::MarkBusy
+        } else {
+            Verdict::Continue
+        }
+    }
+}
 
 /// The running time of a job's calls.
 #[derive(Debug, Default)]
@@ -27,13 +89,19 @@ impl JobTime {
     }
 
     /// Returns whether a batch has reached its time limit, so that its calls must continue apart.
-    pub fn is_batch_late(&self) -> bool {
+    pub(crate) fn is_batch_late(&self) -> bool {
         self.of_all >= BATCH_TIME_MAX
     }
 
     /// Adds the duration of a run that has left the job at the call with index `next`, in
     /// need of `step`. Returns whether that call has reached `limit` and must be stopped.
-    pub fn add(&mut self, took: Duration, next: usize, step: &JobStep, limit: Duration) -> bool {
+    pub(crate) fn add(
+        &mut self,
+        took: Duration,
+        next: usize,
+        step: &JobStep,
+        limit: Duration,
+    ) -> bool {
         self.of_all += took;
         (self.furthest, self.of_call) = match step {
             JobStep::Refresh => (0, Duration::ZERO),
@@ -64,6 +132,18 @@ mod tests {
         let steps = [JobStep::Yield, JobStep::Yield, JobStep::Refresh, JobStep::MoreTime];
         assert_eq!(steps.map(&mut add), [false; 4]);
         assert_eq!([JobStep::Yield, JobStep::MoreTime].map(add), [false, true]);
+    }
+
+    #[test]
+    fn call_is_marked_busy_once_and_then_runs_out_of_time() {
+        let mut watchdog = Watchdog::default();
+        let mut check = |(seconds, is_killed): (u32, bool)| {
+            let elapsed = seconds * SECOND;
+            watchdog.check(CallStatus { elapsed, is_killed, time_max: LIMIT, busy_after: SECOND })
+        };
+        let verdicts = [(0, false), (1, false), (2, false), (2, true), (3, false)].map(&mut check);
+        use Verdict::{Continue, Killed, MarkBusy, OutOfTime};
+        assert_eq!(verdicts, [Continue, MarkBusy, Continue, Killed, OutOfTime]);
     }
 
     #[test]

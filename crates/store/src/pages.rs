@@ -97,6 +97,8 @@ pub enum BlockKind {
     Page = 7,
     /// The replication state of a replica of eventual tables.
     Watermark = 8,
+    /// A chunk of a long script's writes that is logged but not applied.
+    Staged = 9,
 }
 
 impl BlockKind {
@@ -111,6 +113,7 @@ impl BlockKind {
             BlockKind::End,
             BlockKind::Page,
             BlockKind::Watermark,
+            BlockKind::Staged,
         ];
         kinds.into_iter().find(|kind| *kind as u8 == byte)
     }

@@ -1,19 +1,19 @@
-//! Gives turns to the long programs that run in place in this Bucket, and enforces their limits.
+//! Gives turns to the long programs that run in place in this Bucket.
 
 use super::{Bucket, Requester};
-use crate::actors::long_scripts::{KILLED, Listed, log_busy, timed_out};
+use crate::actors::long_scripts::Listed;
 use crate::actors::time_slice::{await_long_slice, long_slice};
 use crate::actors::worker::WorkerState;
 use actix::{AsyncContext, Context, Handler, Message};
 use quorate_batch::Batch;
 use quorate_partition::bucket::Executed;
-use quorate_scripting::long::{LongRun, Turn};
+use quorate_scripting::long::{LongRun, Turn, TurnStatus};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// How often a program that waits for a lock asks whether it has been granted.
+/// How often a program that waits for a lock or for the log checks whether it can continue.
 const LOCK_POLL: Duration = Duration::from_millis(1);
 
 /// A Bucket's long programs, each under the number with which it waits for its next turn.
@@ -42,7 +42,6 @@ struct LongProgram {
     permitted_until: Option<Instant>,
     /// The running call's index and entry, once the program has its first locks.
     listed: Option<(usize, Listed)>,
-    is_busy: bool,
 }
 
 impl Bucket {
@@ -62,14 +61,7 @@ impl Bucket {
         match begun {
             Ok(run) => {
                 let permitted_until = Instant::now().checked_add(time_max);
-                let program = LongProgram {
-                    run,
-                    requester,
-                    worker,
-                    permitted_until,
-                    listed: None,
-                    is_busy: false,
-                };
+                let program = LongProgram { run, requester, worker, permitted_until, listed: None };
                 self.await_turn(program, false, ctx);
             }
             Err(executed) => self.deliver(*executed, requester),
@@ -91,14 +83,15 @@ impl Bucket {
 
     fn take_turn(&mut self, mut program: LongProgram, ctx: &mut Context<Self>) {
         let now = self.refresh_budget();
-        let needs_time = program.permitted_until.is_some_and(|until| Instant::now() >= until);
-        // The client may have given up, and must not find the program's writes appearing later.
-        let turn = if needs_time || !self.may_start(&program.requester) {
-            program.run.abandon(needs_time, &mut self.core, &mut self.out)
-        } else {
-            self.enforce_limits(&mut program);
-            program.run.turn(&mut self.core, long_slice(&program.worker), now, &mut self.out)
+        let LongProgram { run, requester, worker, permitted_until, listed } = &mut program;
+        let (script_time, busy_after) =
+            (worker.node.limits().script_time, worker.scripts.busy_threshold());
+        let status = TurnStatus {
+            is_abandoned: !self.may_start(requester),
+            needs_time: permitted_until.is_some_and(|until| Instant::now() >= until),
+            call: listed.as_ref().map(|(_, listed)| listed.status(script_time, busy_after)),
         };
+        let turn = run.turn(&mut self.core, (long_slice(worker), status), now, &mut self.out);
         match turn {
             Turn::Running => {
                 let (index, call) = program.run.current_call();
@@ -106,7 +99,7 @@ impl Bucket {
                     program.listed = Some((index, self.setup.long_scripts.list(&call)));
                 }
             }
-            Turn::Refreshed => program.listed = None,
+            Turn::Between => program.listed = None,
             Turn::Waiting => return self.await_turn(program, true, ctx),
             Turn::Ended(executed, tally) => {
                 program.worker.statistics.count_script_commands(&tally);
@@ -116,27 +109,13 @@ impl Bucket {
         self.await_turn(program, false, ctx);
     }
 
-    fn enforce_limits(&mut self, program: &mut LongProgram) {
-        let Some((_, listed)) = &program.listed else { return };
-        let script_time = program.worker.node.limits().script_time;
-        let threshold = program.worker.scripts.busy_threshold();
-        if listed.is_killed() {
-            program.run.stop(KILLED);
-            program.listed = None;
-        } else if listed.elapsed() >= script_time {
-            program.run.stop(&timed_out(script_time));
-            program.listed = None;
-        } else if !program.is_busy && listed.elapsed() >= threshold {
-            program.is_busy = true;
-            log_busy(threshold);
-            program.run.mark_busy(&mut self.core);
-        }
-    }
-
     fn deliver(&mut self, executed: Executed, requester: Requester) {
         match executed {
             Executed::Done(batch, replies) => requester.reply(batch, replies),
-            Executed::Parked(parked) => self.park(parked, requester),
+            Executed::Parked(parked) => {
+                self.park(parked, requester);
+                self.reply_to_completed();
+            }
         }
     }
 }

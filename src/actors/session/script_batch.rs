@@ -2,7 +2,7 @@
 //! worker thread's Lua evaluator. Calls that need the same keys are batched into one
 //! transaction.
 
-use crate::actors::long_scripts::{KILLED, PermitQueue, QUEUE_GRACE, log_busy, timed_out};
+use crate::actors::long_scripts::{PermitQueue, QUEUE_GRACE};
 use crate::actors::messages::coordinator::{BeginInteractive, Proceed, TxnEvent};
 use crate::actors::time_slice::{TimeSlice, await_long_slice, long_slice};
 use crate::actors::worker::{ScriptClient, ScriptTxnResult, WorkerState};
@@ -17,8 +17,10 @@ use quorate_scripting::batching::{
     CallGroup, GroupSplit, QueuedCall, ReadyBatch, TxnBatchId, split,
 };
 use quorate_scripting::call::CallList;
-use quorate_scripting::job::{CallProgress, CallResults, Job, JobMode, JobStep, LongCall};
-use quorate_scripting::run_time::JobTime;
+use quorate_scripting::job::{
+    CallProgress, CallResults, Interruption, Job, JobMode, JobStep, LongCall,
+};
+use quorate_scripting::run_time::{JobTime, SPLIT_AFTER, Verdict, Watchdog};
 use quorate_txn::coordinator::{LockedRead, NextStep};
 use quorate_txn::protocol::{TxnPart, TxnResult, Watched};
 use std::collections::BTreeMap;
@@ -36,9 +38,6 @@ const HOLD_BACK_MAX: Duration = Duration::from_millis(100);
 /// How long a long call waits for a key's lock before the run is abandoned. The lock's holder may
 /// itself be waiting for the call's permit.
 const FETCH_MAX: Duration = Duration::from_millis(250);
-
-/// A batch is split once one call has delayed the other calls, and held their keys, for this long.
-const SPLIT_AFTER: Duration = Duration::from_millis(250);
 
 const STOPPING: TxnResult = TxnResult::Unknown(Refusal::Stopping);
 
@@ -178,9 +177,7 @@ pub(super) async fn run(
             return Err(Unanswered::Long(home));
         }
         budget.on_refused(refusal, begun.elapsed());
-        // The transaction may have failed because of a predicted key that no call needs.
-        let was_speculative = mode.may_guess && (has_predictions || driver.job.has_guessed());
-        if !was_speculative || driver.job.may_split() || *refusal == Refusal::Replaced {
+        if !driver.job.retries_without_guessing(refusal, has_predictions) {
             return Err(Unanswered::Ended(ended));
         }
         predictions.borrow_mut().forget(&calls);
@@ -207,15 +204,11 @@ impl BatchDriver<'_> {
     async fn drive(&mut self, first: BTreeMap<PartitionId, TxnPart>) -> Result<(), TxnResult> {
         let mut needs = if first.is_empty() { self.run_here() } else { JobStep::Keys(first) };
         loop {
-            let is_unfinished =
-                matches!(needs, JobStep::Keys(_) | JobStep::Yield | JobStep::MoreTime);
-            if is_unfinished && self.job.may_split() && self.time.is_batch_late() {
+            if let Some(reason) = self.job.interruption(&needs, &self.time, self.terms.may_return) {
                 needs = JobStep::Abort(Refusal::Busy);
-            } else if matches!(needs, JobStep::MoreTime)
-                && self.terms.may_return
-                && let Some(home) = self.job.home()
-            {
-                (self.home, needs) = (Some(home), JobStep::Abort(Refusal::Busy));
+                if let Interruption::Return(home) = reason {
+                    self.home = Some(home);
+                }
             }
             let txn_event = match needs {
                 JobStep::Commit(_) if self.attempt.is_none() => return Ok(()),
@@ -285,15 +278,9 @@ impl BatchDriver<'_> {
         self.spend(begun, needs)
     }
 
-    /// Adds the time since `begun` to the current call, and stops the call if it has reached its
-    /// time limit.
     fn spend(&mut self, begun: Instant, needs: JobStep) -> JobStep {
-        let (next, max) = (self.job.next_index(), self.worker.node.limits().script_time);
-        if !self.time.add(begun.elapsed(), next, &needs, max) || self.job.next_call().is_none() {
-            return needs;
-        }
-        self.job.stop(timed_out(max));
-        if matches!(needs, JobStep::MoreTime) { JobStep::Yield } else { needs }
+        let limit = self.worker.node.limits().script_time;
+        self.job.spend(&mut self.time, begun.elapsed(), needs, limit)
     }
 
     /// Runs the next call in slices.
@@ -314,7 +301,7 @@ impl BatchDriver<'_> {
         let (Some(mut run), Some(call)) = (run, self.job.next_call()) else {
             return Ok(JobStep::Abort(Refusal::Exhausted));
         };
-        let (listed, since, mut is_busy) = (long.list(&call), Instant::now(), false);
+        let (listed, since, mut watchdog) = (long.list(&call), Instant::now(), Watchdog::default());
         let time_max = permit.time_max.min(script_time.saturating_sub(self.time.of_call()));
         let ended = loop {
             tokio::select! {
@@ -323,17 +310,17 @@ impl BatchDriver<'_> {
                 () = await_long_slice(worker) => {}
             }
             let threshold = worker.scripts.busy_threshold();
-            if listed.is_killed() {
-                self.job.stop(KILLED.into());
-                return Ok(JobStep::Yield);
-            } else if since.elapsed() >= time_max {
-                break Ok(JobStep::MoreTime);
-            } else if self.job.may_split() && requested_at.elapsed() >= SPLIT_AFTER.min(threshold) {
-                return Ok(JobStep::Abort(Refusal::Busy));
-            } else if !is_busy && since.elapsed() >= threshold {
-                is_busy = true;
-                log_busy(threshold);
-                self.send_step(NextStep::Busy);
+            let must_split =
+                self.job.may_split() && requested_at.elapsed() >= SPLIT_AFTER.min(threshold);
+            match watchdog.check(listed.status(time_max, threshold)) {
+                Verdict::Killed => {
+                    self.job.kill();
+                    return Ok(JobStep::Yield);
+                }
+                Verdict::OutOfTime => break Ok(JobStep::MoreTime),
+                _ if must_split => return Ok(JobStep::Abort(Refusal::Busy)),
+                Verdict::MarkBusy => self.send_step(NextStep::Busy),
+                Verdict::Continue => {}
             }
             match run.resume(long_slice(worker)) {
                 CallProgress::Running => {}

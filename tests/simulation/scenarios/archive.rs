@@ -937,3 +937,28 @@ fn object_that_cannot_be_read_counts_as_lost() {
         assert!(status(cluster).gaps > 0 && count(&directory("a/snapshots")) == 1);
     });
 }
+
+#[test]
+fn moment_during_the_commit_of_a_long_script_has_all_its_writes() {
+    let setup = Setup::new().with(ARCHIVE).with("partitions: 1");
+    setup.detects(Rule::ArchiveFinishesStagedWrites).run(|cluster| {
+        archived(cluster);
+        let mut script = super::long_commits::start_commit(cluster, 2, 1_800);
+        let moment = archived(cluster);
+        assert_eq!(script.reply_within(ms(1)), None);
+        assert_eq!(script.reply(), "1");
+        assert_eq!(query_at(cluster, &moment, "DBSIZE"), "1801");
+    });
+}
+
+#[test]
+fn flush_by_a_long_script_is_a_landmark() {
+    Setup::new().with(ARCHIVE).with("partitions: 1").run(|cluster| {
+        let mut client = cluster.connect(1);
+        assert_eq!(client.call("SET a 1"), "OK");
+        let body = "work(20) r('INCR', 'a') return r('FLUSHDB')";
+        assert_eq!(client.call_words(&super::long_scripts::eval(body, &["a"])), "OK");
+        archived(cluster);
+        assert_eq!(query_at(cluster, "--before flushdb", "GET a"), "\"1\"");
+    });
+}

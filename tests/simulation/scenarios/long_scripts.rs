@@ -10,7 +10,7 @@ fn setup() -> Setup {
 
 /// Returns the words of an `EVAL`. In `body`, `r` is `redis.call`, and `work(n)` takes `n` slices.
 /// A slice lasts a millisecond or two.
-fn eval(body: &str, keys: &[&str]) -> Vec<String> {
+pub fn eval(body: &str, keys: &[&str]) -> Vec<String> {
     let script = format!(
         "local r = redis.call local function work(n) for _ = 1, 17 * n do r('PING') end end {body}"
     );
@@ -19,7 +19,7 @@ fn eval(body: &str, keys: &[&str]) -> Vec<String> {
 }
 
 /// Sends a script through a node, and returns once it has reached its first `work`.
-fn start(cluster: &Cluster, node: u16, body: &str, keys: &[&str]) -> Client {
+pub fn start(cluster: &Cluster, node: u16, body: &str, keys: &[&str]) -> Client {
     let mut client = cluster.connect(node);
     client.send_words(&eval(body, keys));
     cluster.advance(ms(60));

@@ -1300,3 +1300,19 @@ fn standby_reports_and_gets_an_eventual_table_that_the_primary_has_added() {
         assert_eq!(cluster.connect_to_table(4, 5).call("GET a"), "\"1\"");
     });
 }
+
+#[test]
+fn standby_shows_all_writes_of_a_long_script_whose_commit_is_under_way() {
+    let setup = Setup::new().with(ARCHIVE).with("partitions: 1");
+    setup.detects(Rule::ArchiveFinishesStagedWrites).run(|cluster| {
+        let primary = Site::first(cluster);
+        let standby = Site::start(cluster, &[4], &[STANDBY, "partitions: 1"]);
+        standby.catch_up(&primary);
+        let mut script = super::long_commits::start_commit(cluster, 2, 1_800);
+        standby.catch_up(&primary);
+        assert_eq!(script.reply_within(ms(1)), None);
+        assert_eq!(standby.call("DBSIZE"), "1802");
+        assert_eq!(script.reply(), "1");
+        assert_equal(&primary, &standby);
+    });
+}

@@ -14,6 +14,7 @@
 use crate::manifest::{Catalog, Chain, Manifest};
 use crate::replay::query;
 use quorate_base::ids::{PartitionId, TableSet};
+use quorate_base::rules::{Rule, enabled};
 use quorate_base::slots::{SLOTS, SlotRange};
 use quorate_batch::{Batch, Op};
 use quorate_commands::Redis;
@@ -97,8 +98,12 @@ impl Shadow {
                     && [0, position.term].contains(&term))
     }
 
-    /// Takes the recorded changes that are not deferred.
+    /// Takes the recorded changes that are not deferred. They include all writes of a long script,
+    /// or none.
     pub(super) fn take_changes(&mut self) -> Batch {
+        if enabled(Rule::ArchiveFinishesStagedWrites) {
+            self.replica.finish_staged();
+        }
         let (Some(mut journal), Some(tables)) =
             (self.replica.engine.journal.as_deref_mut().map(std::mem::take), self.head.tables)
         else {

@@ -104,17 +104,6 @@ impl<M: StateMachine> InPlace<'_, M> {
         !self.run.has_waiting_op && replies.not_leader.is_empty()
     }
 
-    /// Starts the commit of a [long script](super::LongScript), which has used the partition `home`.
-    ///
-    /// Its reply always waits for a new entry. That proves the leadership, and logs a time by which
-    /// the keys that it found expired stay so.
-    pub fn adopt(&mut self, home: PartitionId) {
-        let local = &mut self.bucket.partitions.listed(home).local;
-        let timestamp = local.timestamp(self.now);
-        local.kind.pipeline_mut().into_iter().for_each(|log| log.set_time(timestamp));
-        (self.home, self.is_logged, self.is_ahead) = (home, local.kind.has_log(), true);
-    }
-
     /// Returns whether the running program has used only the logged partition that it was sent to.
     pub fn is_at_home(&self) -> bool {
         self.is_logged

@@ -1,10 +1,9 @@
 //! A script that runs at the leader of its keys in many *turns*, between which the Bucket serves
 //! other requests.
 //!
-//! The script works on copies of the keys that it writes, so the tables never contain a part of its
-//! work. Snapshots, digests and the undo log therefore need not know about it. It
-//! [locks](crate::locks) each key when it first uses it, and at the end its effects run as one
-//! write.
+//! The script works on copies of the keys that it writes, so that it can be stopped at any point. It
+//! [locks](crate::locks) each key when it first uses it. At the end, a
+//! [`LongCommit`](super::LongCommit) logs and applies its effects.
 //!
 //! The script's stack outlives each turn, so it cannot borrow the partition. Instead, the Bucket
 //! *lends* it the tables and the locks: it swaps them into the [`LongScript`] for one turn, and
@@ -15,13 +14,15 @@
 //!          other requests; those on the script's keys wait
 //! turn 2   ... run until the key `job:9`, which a transaction has locked
 //! turn 3   still waiting
-//! turn 4   ... run to the end; release the locks, execute and log the effects
+//! turn 4   ... run to the end
 //! ```
 
 use super::{Bucket, Outbox};
 use crate::Partition;
 use crate::budget::MemoryBudget;
-use crate::locks::Locks;
+use crate::locks::{Locks, Phase};
+use crate::proposals::Completion;
+use crate::replica::Mutation;
 use quorate_base::ids::{Millis, Now, PartitionId, TableIndex, TxnId};
 use quorate_base::rules::{Rule, enabled};
 use quorate_batch::Op;
@@ -43,8 +44,8 @@ const GIVE_WAY_MS: u64 = 500;
 /// A long script's view of its partition. It is a [`KeySource`] only during a turn.
 #[derive(Debug)]
 pub struct LongScript<M> {
-    partition: PartitionId,
-    txn: TxnId,
+    pub(super) partition: PartitionId,
+    pub(super) txn: TxnId,
     access: Access,
     /// The partition's tables and locks during a turn, and otherwise empty ones.
     tables: Tables,
@@ -182,12 +183,14 @@ impl<M: StateMachine> Bucket<M> {
         }
     }
 
-    /// Releases a script's locks. To commit it, pass its effects to an [`InPlace`](super::InPlace)
-    /// before the Bucket handles anything else.
-    pub fn end_script(&mut self, script: &LongScript<M>, out: &mut Outbox) {
+    /// Releases a script's locks, and discards the writes that it has staged but not committed.
+    pub fn end_script(&mut self, script: &LongScript<M>, now: Now, out: &mut Outbox) {
         let partition = self.partitions.touch(script.partition);
-        if let Some((locks, _)) = partition.and_then(Partition::locks_and_replica) {
-            locks.release(script.txn, &mut out.effects);
+        let Some((locks, local)) = partition.and_then(Partition::locks_and_replica) else { return };
+        let was_staging = locks.staging_script() == Some((script.txn, Phase::Staging));
+        locks.release(script.txn, &mut out.effects);
+        if (was_staging || !local.replica.staged.is_empty()) && locks.staging_script().is_none() {
+            local.propose(Mutation::DiscardStaged, Completion::Nothing, now);
         }
     }
 }

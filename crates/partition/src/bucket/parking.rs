@@ -282,7 +282,7 @@ impl<M: StateMachine> Parking<M> {
 
     /// Counts `count` waiting operations as finished. After the last one, assembles the replies and
     /// completes the batch.
-    fn close(&mut self, parked: Parked, count: usize, out: &mut Outbox) {
+    pub(super) fn close(&mut self, parked: Parked, count: usize, out: &mut Outbox) {
         let waiting = self.batch(parked);
         waiting.holes -= count;
         if waiting.holes > 0 {

@@ -18,6 +18,7 @@
 //!
 //! In wound-wait, a script is older than every transaction. It has no Coordinator that could act
 //! on a wound, and repeating it costs the most. Among scripts, the one that began first wins.
+//! A script that has run to its end needs no more locks, so it is never wounded.
 
 use super::{Locks, WaitingRequest};
 use crate::effect::PartitionEffect;
@@ -42,6 +43,20 @@ struct ScriptLocks {
     explicit: Vec<LockRequest>,
     /// Whether `explicit` includes the whole partition.
     has_all: bool,
+    phase: Phase,
+}
+
+/// A script's progress towards its commit. At most one script of a partition is past `Running`,
+/// because the replicas have room for the [staged writes](crate::replica::StagedWrites) of one.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Phase {
+    /// The script has logged nothing.
+    #[default]
+    Running,
+    /// The script logs its writes. It can still abort.
+    Staging,
+    /// The script has proposed its commit, so the tables may contain some of its writes.
+    Committing,
 }
 
 /// Returns the member of the implicit set that stands for a key.
@@ -59,6 +74,10 @@ impl ScriptLocks {
         self.implicit.find(member, |other| *other == member).is_some()
     }
 
+    fn is_woundable(&self) -> bool {
+        self.phase == Phase::Running || !enabled(Rule::CommittingScriptsKeepTheirLocks)
+    }
+
     fn hold(&mut self, lock_request: LockRequest, table: &mut LockTable) {
         table.hold(&lock_request, self.txn, age_of(self.txn));
         self.has_all |= lock_request.key == LockKey::Whole;
@@ -69,6 +88,11 @@ impl ScriptLocks {
 impl LongScripts {
     pub(super) fn is_empty(&self) -> bool {
         self.0.is_empty()
+    }
+
+    /// Returns whether the tables may contain a part of a script's writes.
+    pub(super) fn is_any_committing(&self) -> bool {
+        self.0.iter().any(|script| script.phase == Phase::Committing)
     }
 
     /// Returns the scripts whose implicit locks forbid this access to a key.
@@ -131,14 +155,29 @@ impl LongScripts {
 impl Locks {
     /// Registers a long script, and returns the lock that it must take before any other.
     pub(crate) fn add_script(&mut self, txn: TxnId, access: Access, hasher: KeyHasher) -> LockKey {
-        let (implicit, explicit, has_all) = Default::default();
-        self.scripts.0.push(ScriptLocks { txn, access, hasher, implicit, explicit, has_all });
+        let (implicit, explicit, has_all, phase) = Default::default();
+        let script = ScriptLocks { txn, access, hasher, implicit, explicit, has_all, phase };
+        self.scripts.0.push(script);
         LockKey::Key(TableIndex::CATALOG, txn.to_string().into_bytes())
     }
 
     /// Returns whether a long script is registered. [`Locks::release`] removes it.
     pub(crate) fn has_script(&self, txn: TxnId) -> bool {
         self.scripts.0.iter().any(|script| script.txn == txn)
+    }
+
+    /// Returns the script that stages or commits its writes, with its phase.
+    pub(crate) fn staging_script(&self) -> Option<(TxnId, Phase)> {
+        let script = self.scripts.0.iter().find(|script| script.phase != Phase::Running)?;
+        Some((script.txn, script.phase))
+    }
+
+    /// Advances a script that has run to its end. `SCRIPT KILL` can no longer stop it, so requests
+    /// for its keys wait instead of failing with [`Refusal::Busy`].
+    pub(crate) fn set_phase(&mut self, txn: TxnId, phase: Phase) {
+        assert!(self.staging_script().is_none_or(|(other, _)| other == txn));
+        self.busy.remove(&txn);
+        self.scripts.0.iter_mut().filter(|one| one.txn == txn).for_each(|one| one.phase = phase);
     }
 
     /// Returns whether a long script has neither taken nor requested a lock yet.
@@ -193,7 +232,8 @@ impl Locks {
             return Err(refusal);
         }
         // The lock manager may have granted a lock to a younger script since the last call.
-        let scripts = self.scripts.0.iter().map(|script| script.txn);
+        let running = self.scripts.0.iter().filter(|script| script.is_woundable());
+        let scripts = running.map(|script| script.txn);
         let is_wounded = |other: &TxnId| *other > txn && self.is_blocked_by(*other, &missing);
         let wounded: Vec<TxnId> = scripts.filter(is_wounded).collect();
         for younger in wounded.into_iter().filter(|_| enabled(Rule::OlderScriptsWound)) {
@@ -239,9 +279,9 @@ impl Locks {
         }) && enabled(Rule::PartitionLocksWaitApart)
     }
 
-    /// Aborts all long scripts. Each notices in its next turn.
+    /// Aborts the long scripts that have not proposed their commit. Each notices in its next turn.
     pub(crate) fn abort_scripts(&mut self, effects: &mut Vec<PartitionEffect>) {
-        while let Some(script) = self.scripts.0.first() {
+        while let Some(script) = self.scripts.0.iter().find(|one| one.phase != Phase::Committing) {
             self.release(script.txn, effects);
         }
     }

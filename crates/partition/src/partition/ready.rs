@@ -313,6 +313,7 @@ impl<M: StateMachine> Partition<M> {
             && !self.pipeline().is_some_and(|pipeline| pipeline.is_closing)
             && self.comparer.allows_serving(&self.local, term)
             && self.local.try_claim_writer()
+            && (self.is_led_here() && term == self.local.term || self.local.try_settle_staged())
             && (self.is_led_here() || self.local.try_init_clock(now));
         if self.is_led_here() && (!serves || term != self.local.term) {
             self.step_down(now, effects, turn);

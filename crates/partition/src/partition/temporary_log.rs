@@ -42,6 +42,8 @@ impl<M: StateMachine> Partition<M> {
         let term = Term(pipeline.group().term() + 1);
         (self.local.kind, self.snapshots) = (Kind::InMemory, Snapshots::default());
         self.local.replica.abandon_snapshot();
+        self.local.replica.finish_staged();
+        self.local.replica.staged.discard();
         self.local.replica.txns.linger(LINGER);
         self.become_leader(term, now, effects, turn);
         true

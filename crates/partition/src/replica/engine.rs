@@ -333,11 +333,13 @@ impl<M: StateMachine> Engine<M> {
         replies
     }
 
-    /// Decodes the operations of an intent and passes them to `work`.
+    /// Decodes the operations of an intent or a staged chunk, and passes them to `work`.
     fn with_ops<T>(&mut self, bytes: &[u8], work: impl FnOnce(&mut Self, BatchRef<'_>) -> T) -> T {
         let mut layout = std::mem::take(&mut self.layout);
         let ops = EncodedOps::read(bytes, 0).and_then(|runs| runs.decode(&mut layout).ok());
-        let Some(ops) = ops else { unreachable!("an intent was validated when it was prepared") };
+        let Some(ops) = ops else {
+            unreachable!("operations are validated before they are stored")
+        };
         let result = work(self, ops);
         self.layout = layout;
         result
@@ -385,8 +387,13 @@ impl<M: StateMachine> Engine<M> {
     /// commit at different times.
     pub(super) fn write(&mut self, writes: Writes, since: Millis) {
         if let Writes::Part(bytes) = writes {
-            self.with_ops(&bytes, |engine, ops| engine.run_writes(ops, since));
+            self.write_encoded(&bytes, since);
         }
+    }
+
+    /// Runs the writes among encoded operations, which must have been validated.
+    pub(super) fn write_encoded(&mut self, ops: &[u8], timestamp: Millis) {
+        self.with_ops(ops, |engine, ops| engine.run_writes(ops, timestamp));
     }
 }
 

@@ -84,6 +84,9 @@ impl<M: StateMachine> Replica<M> {
             pages::put_value(out, pages::BlockKind::Watermark, &copy.progress);
         }
         self.snapshot = Some(head.items().iter().sum());
+        if enabled(Rule::SnapshotsKeepStagedWrites) {
+            self.snapshot_staged = self.staged.clone();
+        }
     }
 
     /// Appends about `budget` more bytes of the snapshot to `out`. Returns false once the stream is
@@ -91,6 +94,11 @@ impl<M: StateMachine> Replica<M> {
     pub fn snapshot_step(&mut self, out: &mut Vec<u8>, budget: usize) -> bool {
         let Some(items) = self.snapshot else { return false };
         if self.engine.tables.keyspace.copy_some(CopyPurpose::Snapshot, out, budget) {
+            return true;
+        }
+        if let Some(chunk) = self.snapshot_staged.chunks.pop_front() {
+            let block = (self.snapshot_staged.is_committed, serde_bytes::Bytes::new(&chunk));
+            put_value(out, BlockKind::Staged, &block);
             return true;
         }
         pages::put_end(out, items);
@@ -102,6 +110,7 @@ impl<M: StateMachine> Replica<M> {
     pub(crate) fn abandon_snapshot(&mut self) {
         self.engine.tables.keyspace.abandon_copy(CopyPurpose::Snapshot);
         self.snapshot = None;
+        self.snapshot_staged.chunks.clear();
     }
 
     /// Returns whether a snapshot is in progress.
@@ -122,6 +131,12 @@ impl<M: StateMachine> Replica<M> {
         for table in TableIndex::stored().filter(|_| self.engine.journal.is_none()) {
             self.engine.tables.keyspace.reserve(table, &head.layouts[table.index()]);
         }
+    }
+
+    pub(crate) fn restore_chunk(&mut self, content: &[u8]) -> Result<(), Damaged> {
+        let (is_committed, chunk): (bool, serde_bytes::ByteBuf) = pages::read_value(content)?;
+        self.staged.is_committed = is_committed;
+        self.staged.push_checked::<M>(&chunk)
     }
 
     pub(crate) fn restore_progress(&mut self, content: &[u8]) -> Result<(), Damaged> {
@@ -215,6 +230,10 @@ impl<M: StateMachine> Replica<M> {
             show(format!("ends {node} {incarnation:?} {below} {ended:?} {earlier:?}").as_bytes());
         }
         let hasher = self.engine.tables.hasher();
+        for (index, chunk) in self.staged.chunks.iter().enumerate() {
+            let (is_committed, digest) = (self.staged.is_committed, hasher.digest(chunk));
+            show(format!("staged {index} {is_committed} {digest}").as_bytes());
+        }
         let mut line = Vec::new();
         for table in TableIndex::stored() {
             self.engine.tables.keyspace.for_each(table, &mut |item| {

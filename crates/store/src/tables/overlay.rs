@@ -232,6 +232,19 @@ impl Overlay {
         self.inserted = TableSizes::default();
     }
 
+    /// Frees the last copy, or a part of a large collection. Returns false if nothing is left. Only
+    /// this method and [`Overlay::clear`] may be called afterwards.
+    pub fn free_some(&mut self) -> bool {
+        if self.tables.free_some() {
+            return true;
+        }
+        let Some(copy) = self.copies.pop() else { return false };
+        if let Some(mut item) = self.tables.keyspace.take(copy.key(&self.names)) {
+            self.tables.garbage.add(item.take_large());
+        }
+        true
+    }
+
     #[cold]
     fn reallocate(&mut self) {
         let thresholds = self.tables.thresholds;
