@@ -1,4 +1,4 @@
-//! The limits on a node's long scripts, and the list of those that are running.
+//! The limits on a node's long scripts, and the list of running scripts.
 //!
 //! A script that needs more than a few milliseconds runs in slices, between which its worker thread
 //! serves other requests. It holds its keys and its memory meanwhile, so its client's node must first

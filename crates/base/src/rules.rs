@@ -221,8 +221,14 @@ SealedPartitionsKeepOutcomes,
     CommittingScriptsKeepTheirLocks,
     /// A read of a whole table waits while a long script's writes are being applied.
     TableReadsWaitForStagedWrites,
-    /// A new leader serves only once it has applied the remaining writes of a long script.
-    NewLeadersFinishStagedWrites,
+    /// A new leader locks the keys of a long script's remaining writes.
+    NewLeadersLockStagedKeys,
+    /// A deposed leader withdraws the locks of a committing script from the lock manager.
+    DeposedLeadersReleaseScripts,
+    /// A table read that has had to wait does not also wait for the scripts that are still running.
+    TableReadsPassScriptsLater,
+    /// A batch stops at an operation that waits for long scripts, outside the lock manager's queue.
+    BatchesStopBehindScripts,
     /// A snapshot contains the writes of a long script that are logged but not applied.
     SnapshotsKeepStagedWrites,
     /// A restore and a standby apply the remaining writes of a long script that has committed.

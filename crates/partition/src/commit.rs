@@ -30,7 +30,7 @@ use self::exchange::VoteExchange;
 use self::status_query::StatusQueries;
 use self::timeouts::RetryTimers;
 use crate::liveness::Liveness;
-use crate::locks::{LockOwner, Locks};
+use crate::locks::{LockOwner, Locks, Phase};
 use crate::proposals::Completion;
 use crate::replica::{Applied, Mutation};
 use quorate_base::ids::{PartitionId, Term, TxnId};
@@ -91,10 +91,14 @@ impl Leader {
         }
     }
 
-    /// Creates the leader of a new term. It locks the keys of the logged intents, and resends their
-    /// direct votes.
+    /// Creates the leader of a new term. It locks the keys of the logged intents and of a partly
+    /// applied script, and resends the intents' direct votes.
     pub(crate) fn inherit<M: StateMachine>(cx: &mut CommitContext<'_, M>) -> Leader {
         let mut leader = Leader::new(cx.local.id);
+        // A leader-only partition has just discarded its keys, so the remaining writes go too.
+        if cx.local.replica.staged.is_partly_applied() && !cx.local.kind.is_leader_only() {
+            leader.locks.inherit_script(cx.local);
+        }
         let intents = cx.local.replica.txns.intents().iter();
         let locked: Vec<_> =
             intents.map(|(txn, one)| (*txn, one.age, one.primary, one.lock_requests())).collect();
@@ -123,7 +127,12 @@ impl Leader {
     /// Ends the term: withdraws everything from the lock manager, and rejects the deferred
     /// requests.
     pub(crate) fn step_down<M: StateMachine>(mut self, cx: &mut CommitContext<'_, M>) {
-        self.locks.abort_scripts(cx.effects);
+        let last = if enabled(Rule::DeposedLeadersReleaseScripts) {
+            Phase::Inherited
+        } else {
+            Phase::Staging
+        };
+        self.locks.abort_scripts(last, cx.effects);
         self.locks.cancel_all(cx.effects);
         let holding: Vec<TxnId> = self.locks.held().iter().map(|(txn, _)| *txn).collect();
         for txn in holding {

@@ -635,16 +635,6 @@ impl<M: StateMachine> LocalReplica<M> {
         copy.replica == copy.own
     }
 
-    /// Returns whether an earlier leader has left no staged writes. Otherwise proposes to complete
-    /// or discard them: the locks that hid a partly applied script are gone.
-    pub(crate) fn try_settle_staged(&mut self) -> bool {
-        let staged = &self.replica.staged;
-        if !staged.is_empty() {
-            self.kind.logged().propose_settlement(staged.is_partly_applied());
-        }
-        staged.is_empty() || !enabled(Rule::NewLeadersFinishStagedWrites)
-    }
-
     /// Returns whether this replica follows a leader that has logged this node's current
     /// incarnation. That leader's timestamps from then on are recent.
     fn follows_recent_log(&self) -> bool {

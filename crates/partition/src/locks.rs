@@ -6,7 +6,7 @@
 
 mod scripts;
 
-pub(crate) use self::scripts::Phase;
+pub(crate) use self::scripts::{Phase, script_id};
 
 use self::scripts::LongScripts;
 use crate::effect::PartitionEffect;
@@ -366,7 +366,8 @@ impl Locks {
         effects.push(PartitionEffect::Locks(ToLocks::Acquire(acquire)));
     }
 
-    /// Dequeues the request that the lock manager has granted. A transaction then holds its locks;
+    /// Dequeues a request that the lock manager has granted, or a table read that no longer waits
+    /// for long scripts. A transaction then holds its locks;
     /// a single operation takes none and must run at once. Returns `None` if the request has been
     /// cancelled meanwhile.
     pub(crate) fn granted(
@@ -377,6 +378,10 @@ impl Locks {
         effects: &mut Vec<PartitionEffect>,
     ) -> Option<WaitingRequest> {
         let QueuedRequest { lock_requests, waiting } = self.queued.remove(&ticket)?;
+        if self.behind_scripts.remove(&ticket).is_some() {
+            assert!(matches!(waiting, WaitingRequest::Op), "only a read passes the long scripts");
+            return Some(waiting);
+        }
         if let Some(txn) = waiting.txn() {
             self.tickets.remove(&txn);
         }

@@ -45,10 +45,6 @@ const RENEW_BELOW_MS: u64 = 150;
 /// The number of raft ticks after which waiting outcome markers get their own entry.
 const MARKER_TICKS_MAX: u8 = 2;
 
-/// The number of staged chunks that a new leader applies per entry. Its partition is unavailable
-/// meanwhile, so it takes longer steps than the script's own leader.
-const SETTLING_STEPS: usize = 8;
-
 /// The action to run after a mutation is committed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Completion {
@@ -192,8 +188,8 @@ pub struct ProposalPipeline {
     finishing: BTreeMap<TxnId, u64>,
     /// The last term in which this replica has proposed its writer id.
     writer_term: u64,
-    /// The last entry that this replica has proposed for an earlier leader's staged writes.
-    settling: Option<Position>,
+    /// The value of `proposed` after the last [settlement](ProposalPipeline::propose_settlement).
+    settling: u64,
     /// Whether the partition is about to continue without a log, so that it must stop proposing.
     pub(crate) is_closing: bool,
 }
@@ -231,7 +227,7 @@ impl ProposalPipeline {
             batch: None,
             finishing: BTreeMap::new(),
             writer_term: 0,
-            settling: None,
+            settling: 0,
             is_closing: false,
         }
     }
@@ -466,19 +462,13 @@ impl ProposalPipeline {
         }
     }
 
-    /// Proposes the next steps of an earlier leader's staged writes, or their removal unless they
-    /// are `committed`. Does nothing while the previous such entry is in flight.
-    pub(crate) fn propose_settlement(&mut self, committed: bool) {
-        let (term, applied) = (self.group.term(), self.group.applied_index());
-        if self.settling.is_some_and(|last| last.term == term && last.index > applied) {
-            return;
+    /// Proposes a mutation of staged writes that no script of this term commits. Does nothing while
+    /// the previous one is unapplied, or if raft would reject it.
+    pub(crate) fn propose_settlement(&mut self, mutation: Mutation<'_>) {
+        if self.has_resolved(self.settling) && !self.group.is_transferring() {
+            self.propose(mutation, Completion::Nothing);
+            self.settling = self.proposed;
         }
-        let mut entry = EntryWriter::new();
-        match committed {
-            true => (0..limit(SETTLING_STEPS, 1)).for_each(|_| entry.apply_staged()),
-            false => entry.discard_staged(),
-        }
-        self.settling = self.group.propose(entry.take(Millis(0)));
     }
 
     /// Proposes an entry with only the new state of the replicas' comparison, and returns its
@@ -679,7 +669,7 @@ impl ProposalPipeline {
         for entry in self.in_flight.drain(..) {
             entry.fail(OpOutcome::LeadershipLost, outcomes);
         }
-        (self.proposed, self.resolved) = (0, 0);
+        (self.proposed, self.resolved, self.settling) = (0, 0, 0);
         self.confirmed = None;
         self.finishing.clear();
     }

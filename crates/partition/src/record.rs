@@ -260,7 +260,7 @@ impl EntryWriter {
         self.section(SectionKind::ApplyStaged, |_| {});
     }
 
-    /// Appends the removal of the staged chunks of a script that has not committed.
+    /// Appends the removal of the staged chunks.
     pub fn discard_staged(&mut self) {
         self.section(SectionKind::DiscardStaged, |_| {});
     }
@@ -383,7 +383,7 @@ pub enum Section<'a> {
     Stage(&'a [u8]),
     /// The step that runs the first staged chunk.
     ApplyStaged,
-    /// The removal of the staged chunks of a script that has not committed.
+    /// The removal of the staged chunks.
     DiscardStaged,
 }
 

@@ -1,4 +1,5 @@
-//! The replicated state machine of a partition: its tables, prepared transactions and outcomes.
+//! The replicated state machine of a partition: its tables, prepared transactions, outcomes and
+//! [staged writes](StagedWrites).
 //!
 //! An [`Engine`] runs the operations, and a [`TxnTable`] tracks the transactions. [`Replica`]
 //! applies the log to both.
@@ -105,7 +106,7 @@ pub enum Mutation<'a> {
     Stage(Bytes),
     /// Runs the first staged chunk, which commits all of them.
     ApplyStaged,
-    /// Drops the staged chunks, unless they are committed.
+    /// Drops the staged chunks.
     DiscardStaged,
 }
 

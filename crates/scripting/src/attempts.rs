@@ -1,6 +1,6 @@
 //! Chooses the next attempt for a request that a leader cannot run within a batch. This is the one
 //! place that plans a request for keys again after a split or merge: [`current_head`] finds the new
-//! partition of a single operation, and [`KeyedRequest`] those of a transaction.
+//! partition of a single operation, and [`KeyedRequest`] plans a transaction.
 //!
 //! If the request's keys are known, it is a [`KeyedRequest`], and the commit protocol runs it. Any
 //! other program moves between two paths until it has an answer, as [`Attempts`] directs:

@@ -201,6 +201,12 @@ impl LongRun {
         (index, self.program.transaction.calls.ops().op(index))
     }
 
+    /// Calls [`Bucket::resume_table_reads`]. The caller must deliver the completed batches before the
+    /// turn, which may reuse their slots.
+    pub fn resume_table_reads(&self, bucket: &mut Bucket<Redis>, now: Now, out: &mut Outbox) {
+        bucket.resume_table_reads(&self.program.keys.borrow(), now, out);
+    }
+
     /// Takes one turn: enforces the limits, and runs a slice or a step of the commit.
     pub fn turn(
         &mut self,
@@ -230,7 +236,7 @@ impl LongRun {
             Progress::Committed(executed, tally) => (executed, tally),
         };
         self.run = None;
-        bucket.end_script(&self.program.keys.borrow(), now, out);
+        bucket.end_script(&self.program.keys.borrow(), out);
         Turn::Ended(executed, tally)
     }
 

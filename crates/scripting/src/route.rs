@@ -6,7 +6,7 @@
 //! | In several partitions, and all are named | As one request of the commit protocol |
 //! | In several partitions, and some may be unknown | Under locks that grow as it runs |
 //!
-//! A script is routed by the keys that it declares, and those that earlier calls predict. The
+//! A script is routed by its declared keys, and the keys that earlier calls predict. The
 //! leader declines it if it needs others.
 
 use super::batching::PredictedKeys;

@@ -70,7 +70,7 @@ impl SavedMembers {
         self.0.iter().map(|(name, state)| name.len() + value_bytes(state)).sum()
     }
 
-    /// Exchanges the saved states with those in the collection. A second call redoes the edit.
+    /// Exchanges the saved states with the collection's current ones. A second call redoes the edit.
     pub(crate) fn exchange(&mut self, large: &mut Large) {
         for (name, state) in &mut self.0 {
             let current = MemberData::of(large, name, usize::MAX).flatten();

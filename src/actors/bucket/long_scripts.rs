@@ -83,6 +83,8 @@ impl Bucket {
 
     fn take_turn(&mut self, mut program: LongProgram, ctx: &mut Context<Self>) {
         let now = self.refresh_budget();
+        program.run.resume_table_reads(&mut self.core, now, &mut self.out);
+        self.reply_to_completed();
         let LongProgram { run, requester, worker, permitted_until, listed } = &mut program;
         let (script_time, busy_after) =
             (worker.node.limits().script_time, worker.scripts.busy_threshold());

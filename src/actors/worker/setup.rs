@@ -54,7 +54,7 @@ pub struct WorkerSetup {
     pub scripts: ScriptLimits,
     /// The random key of Lua's hash.
     pub lua_seed: u64,
-    /// The node's permits for long scripts, and the list of those that are running.
+    /// The node's permits for long scripts, and the list of running scripts.
     pub long_scripts: LongScripts,
     /// The users at startup.
     pub users: Arc<Users>,

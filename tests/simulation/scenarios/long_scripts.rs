@@ -111,6 +111,18 @@ fn waiting_flush_neither_fails_other_long_scripts_nor_blocks_keys_behind_them() 
 }
 
 #[test]
+fn pipeline_does_not_overtake_a_command_that_waits_for_a_long_script() {
+    setup().detects(Rule::BatchesStopBehindScripts).run(|cluster| {
+        let mut client = cluster.connect(2);
+        assert_eq!(client.pipeline(&["RPUSH list 1", "SET w_1 old"]), ["1", "OK"]);
+        let mut script = start(cluster, 1, "work(200) return 0", &["own"]);
+        let lines = ["SORT list GET w_* STORE copy", "SET w_1 new", "LPOP copy", "DEL list"];
+        assert_eq!(client.pipeline(&lines), ["1", "OK", "\"old\"", "1"]);
+        assert_eq!(script.reply(), "0");
+    });
+}
+
+#[test]
 fn table_reads_pass_a_long_script_and_see_none_of_its_writes() {
     setup().run(|cluster| {
         let mut script = start(cluster, 1, "r('SET', 'k', 1) work(300) return 1", &[]);

@@ -11,7 +11,7 @@
 //! | --- | --- |
 //! | Until 1 s | Waits for its turn. |
 //! | Until 3 s | Keeps its place, but returns nil if it finds `q` empty. |
-//! | Until 1 s plus `failover_wait` | Pops without waiting for its turn, and retries after errors. |
+//! | Until 6 s, with a `failover_wait` of 5 s | Pops without waiting for its turn, and retries after errors. |
 //! | Then | Makes one last attempt, whose error is its reply. |
 
 use super::{BlockedCall, QueuedKey, is_failure};
@@ -28,7 +28,7 @@ use std::time::Duration;
 const GRACE_PERIOD: Duration = Duration::from_secs(2);
 
 /// A leader that has not answered for this long counts as unavailable: see [`BlockedCall::stall`].
-/// That does not apply to a new leader, because a handover must not change the order of clients.
+/// A new leader does so only once it has failed, because a handover must not change the order of clients.
 pub const STALL: Duration = Duration::from_millis(250);
 
 /// How long a consumer sleeps before it checks in: see [`BlockedCall::check_in`]. A consumer that
@@ -83,7 +83,7 @@ pub enum WaitStep {
 enum Timer {
     /// A leader is slow to answer a request to join. Only a command with several keys needs it.
     Stall,
-    /// A retry delay ends. No request is sent to a leader meanwhile.
+    /// A retry delay ends. The client neither joins a queue nor pops meanwhile.
     Retry,
     /// A consumer has slept for [`CHECK_IN_DELAY`].
     CheckIn,

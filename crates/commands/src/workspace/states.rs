@@ -25,7 +25,7 @@ use quorate_store::key_state::KeyState;
 use quorate_store::tables::{Access, KeyRef};
 
 impl Workspace {
-    /// Runs a write on the copies with these numbers, and marks those that it changes as unlogged.
+    /// Runs a write on the copies with these numbers, and marks the changed ones as unlogged.
     pub(super) fn run_unlogged(
         &mut self,
         spec: &Spec,

@@ -191,7 +191,11 @@ impl<M: StateMachine> Bucket<M> {
                     ExecuteStatus::Blocked(lock_requests) => {
                         run.expect_reply::<M>(partition, op);
                         self.counts.waits += 1;
-                        self.parking.wait_for_locks(partition, waiter, lock_requests, now, out);
+                        if !self.parking.wait_for_locks(partition, waiter, lock_requests, now, out)
+                            && enabled(Rule::BatchesStopBehindScripts)
+                        {
+                            run.cost = usize::MAX;
+                        }
                     }
                     ExecuteStatus::NotLeader => replies.not_leader.push(waiter.index),
                     ExecuteStatus::Oversized(bytes) => {

@@ -3,7 +3,7 @@
 //!
 //! The leader first logs the script's effects as [staged writes](crate::replica::StagedWrites), and
 //! then logs one step for each chunk. It proposes an entry only after the previous one has been
-//! applied, so other keys get about half of the thread, on the followers too. A script with few
+//! applied, so other requests wait for one chunk at most, on the followers too. A script with few
 //! writes needs one entry for everything.
 //!
 //! The script's reply is final once the first step has committed, even if this node then loses its
@@ -137,14 +137,17 @@ impl<M: StateMachine> Bucket<M> {
         let ScriptEffects { ops, growth, adds_data, .. } = &commit.effects;
         let writes = !ops.is_empty();
         if writes && !has_stage {
-            if locks.staging_script().is_some() {
+            // The new leader of a leader-only partition may have yet to discard a partly applied
+            // script. Its chunks must not pass for this script's if raft rejects the next entry.
+            if locks.staging_script().is_some() || local.replica.staged.is_partly_applied() {
+                locks.set_phase(script.txn, Phase::Finished);
                 return CommitStatus::Waiting;
             }
             if let Err(refusal) = self.memory.budget.admit(growth, adds_data.then(|| ops.bytes())) {
                 return CommitStatus::Refused(refusal);
             }
             locks.set_phase(script.txn, Phase::Staging);
-            // An aborted script may have failed to discard its chunks.
+            // An aborted script's chunks may still be there.
             local.propose(Mutation::DiscardStaged, Completion::Nothing, now);
         }
         if !commit.stage(local, now) {

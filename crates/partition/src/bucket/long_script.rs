@@ -11,7 +11,7 @@
 //!
 //! ```text
 //! turn 1   lock the declared keys, choose the timestamp, run ...
-//!          other requests; those on the script's keys wait
+//!          other requests run, unless they need the script's keys
 //! turn 2   ... run until the key `job:9`, which a transaction has locked
 //! turn 3   still waiting
 //! turn 4   ... run to the end
@@ -20,9 +20,7 @@
 use super::{Bucket, Outbox};
 use crate::Partition;
 use crate::budget::MemoryBudget;
-use crate::locks::{Locks, Phase};
-use crate::proposals::Completion;
-use crate::replica::Mutation;
+use crate::locks::{Locks, script_id};
 use quorate_base::ids::{Millis, Now, PartitionId, TableIndex, TxnId};
 use quorate_base::rules::{Rule, enabled};
 use quorate_batch::Op;
@@ -34,9 +32,6 @@ use quorate_store::tables::{Access, KeyRef, Tables};
 use quorate_txn::lock_requests::merge;
 use quorate_txn::protocol::{LockKey, LockRequest, Watched};
 use std::marker::PhantomData;
-
-/// The bit that distinguishes a script's id from those of a Coordinator's transactions.
-const SCRIPT_BIT: u64 = 1 << 63;
 
 /// How long a new script waits for an earlier request for the whole partition, such as a backup.
 const GIVE_WAY_MS: u64 = 500;
@@ -89,9 +84,8 @@ impl<M: StateMachine> Bucket<M> {
         access: Access,
         declared: impl Iterator<Item = LockKey>,
     ) -> Option<LongScript<M>> {
-        let sequence = SCRIPT_BIT | self.parking.next_ticket().0;
-        let txn = TxnId { node: self.node, incarnation: self.incarnation, sequence, attempt: 1 };
         let (locks, local) = self.partitions.touch(partition)?.locks_and_replica()?;
+        let txn = script_id(local, self.parking.next_ticket().0);
         let hasher = local.replica.tables().hasher();
         let own_key = Some(locks.add_script(txn, access, hasher));
         let keys =
@@ -183,14 +177,24 @@ impl<M: StateMachine> Bucket<M> {
         }
     }
 
-    /// Releases a script's locks, and discards the writes that it has staged but not committed.
-    pub fn end_script(&mut self, script: &LongScript<M>, now: Now, out: &mut Outbox) {
+    /// Runs the table reads that have waited for an intent or for a script's commit, and could now
+    /// pass the running scripts. Call this in every turn. It may complete parked batches.
+    pub fn resume_table_reads(&mut self, script: &LongScript<M>, now: Now, out: &mut Outbox) {
+        if let Some(partition) = self.partitions.touch(script.partition)
+            && enabled(Rule::TableReadsPassScriptsLater)
+        {
+            self.parking.resume_reads(partition, now, out);
+        }
+    }
+
+    /// Releases a script's locks. Its uncommitted staged writes are then discarded: at once without a
+    /// log, and otherwise in a later ready cycle.
+    pub fn end_script(&mut self, script: &LongScript<M>, out: &mut Outbox) {
         let partition = self.partitions.touch(script.partition);
         let Some((locks, local)) = partition.and_then(Partition::locks_and_replica) else { return };
-        let was_staging = locks.staging_script() == Some((script.txn, Phase::Staging));
         locks.release(script.txn, &mut out.effects);
-        if (was_staging || !local.replica.staged.is_empty()) && locks.staging_script().is_none() {
-            local.propose(Mutation::DiscardStaged, Completion::Nothing, now);
+        if !local.kind.has_log() && locks.staging_script().is_none() {
+            local.replica.staged.discard();
         }
     }
 }

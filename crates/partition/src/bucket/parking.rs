@@ -7,6 +7,7 @@
 
 use super::{Outbox, PartitionSet};
 use crate::Partition;
+use crate::locks::Locks;
 use crate::op::{ExecuteStatus, OpOutcome, OpWaiter, Parked};
 use crate::partition::ReadyOutput;
 use crate::replica::REPLY_BYTES_RETAINED;
@@ -138,6 +139,9 @@ impl<M: StateMachine> Parking<M> {
 
     /// Queues an operation at the lock manager. This must happen immediately, so that later
     /// operations of the batch on the same keys queue behind it.
+    ///
+    /// Returns false if the operation waits for a long script instead. Later operations would then
+    /// overtake it, so its batch must stop.
     pub(super) fn wait_for_locks(
         &mut self,
         partition: &mut Partition<M>,
@@ -145,11 +149,32 @@ impl<M: StateMachine> Parking<M> {
         lock_requests: Vec<LockRequest>,
         now: Now,
         out: &mut Outbox,
-    ) {
+    ) -> bool {
         let ticket = self.next_ticket();
         let until = self.timeout_clock.advance(now.mono).saturating_add(self.lock_wait_ms);
         self.tickets.insert(ticket, (waiter, partition.id(), until));
         partition.wait(ticket, lock_requests, &mut out.effects);
+        partition.locks().is_none_or(|locks| locks.behind_scripts().all(|other| other != ticket))
+    }
+
+    /// Runs the reads that wait for long scripts, but would not have to if they arrived now.
+    pub(super) fn resume_reads(
+        &mut self,
+        partition: &mut Partition<M>,
+        now: Now,
+        out: &mut Outbox,
+    ) {
+        for ticket in Vec::from_iter(partition.locks().into_iter().flat_map(Locks::behind_scripts))
+        {
+            // A transaction's ticket has no operation.
+            let Some(&(waiter, ..)) = self.tickets.get(&ticket) else { continue };
+            let op = self.batch(waiter.parked).batch.op(waiter.index as usize);
+            if M::access(op.head.code) == Access::Read
+                && partition.locks().is_some_and(|locks| !locks.blocks::<M>(&op))
+            {
+                self.granted(partition, ticket, now, out);
+            }
+        }
     }
 
     /// Resumes a request that the lock manager has granted: an operation of a batch, or a

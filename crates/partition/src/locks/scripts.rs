@@ -22,9 +22,11 @@
 
 use super::{Locks, WaitingRequest};
 use crate::effect::PartitionEffect;
+use crate::local::LocalReplica;
 use hashbrown::HashTable;
 use quorate_base::ids::{Age, TableIndex, TxnId};
 use quorate_base::rules::{Rule, enabled};
+use quorate_batch::machine::StateMachine;
 use quorate_batch::refusal::Refusal;
 use quorate_store::tables::{Access, KeyHasher, KeyRef};
 use quorate_txn::lock_table::LockTable;
@@ -46,17 +48,30 @@ struct ScriptLocks {
     phase: Phase,
 }
 
-/// A script's progress towards its commit. At most one script of a partition is past `Running`,
+/// A script's progress towards its commit. At most one script of a partition is past `Finished`,
 /// because the replicas have room for the [staged writes](crate::replica::StagedWrites) of one.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Phase {
-    /// The script has logged nothing.
+    /// The script may need more locks.
     #[default]
     Running,
+    /// The script has run to its end, and waits for another one's commit.
+    Finished,
     /// The script logs its writes. It can still abort.
     Staging,
     /// The script has proposed its commit, so the tables may contain some of its writes.
     Committing,
+    /// An earlier leader has committed the script, and this one applies the remaining writes.
+    Inherited,
+}
+
+/// The bit that distinguishes a script's id from the ids of a Coordinator's transactions.
+const SCRIPT_BIT: u64 = 1 << 63;
+
+/// Returns the id of a script at this replica. A later script must have a higher `number`.
+pub(crate) fn script_id<M>(local: &LocalReplica<M>, number: u64) -> TxnId {
+    let (node, incarnation) = (local.node, local.incarnation);
+    TxnId { node, incarnation, sequence: SCRIPT_BIT | number, attempt: 1 }
 }
 
 /// Returns the member of the implicit set that stands for a key.
@@ -92,7 +107,7 @@ impl LongScripts {
 
     /// Returns whether the tables may contain a part of a script's writes.
     pub(super) fn is_any_committing(&self) -> bool {
-        self.0.iter().any(|script| script.phase == Phase::Committing)
+        self.0.iter().any(|script| script.phase >= Phase::Committing)
     }
 
     /// Returns the scripts whose implicit locks forbid this access to a key.
@@ -161,6 +176,33 @@ impl Locks {
         LockKey::Key(TableIndex::CATALOG, txn.to_string().into_bytes())
     }
 
+    /// Locks the keys of the staged writes that an earlier leader has left unapplied. The keys of its
+    /// applied writes need no lock: a client that has seen them waits for the remaining ones.
+    #[cold]
+    pub(crate) fn inherit_script<M: StateMachine>(&mut self, local: &LocalReplica<M>) {
+        let (txn, tables) = (script_id(local, 0), local.replica.tables());
+        let own_key = self.add_script(txn, Access::Write, tables.hasher());
+        let are_named = !enabled(Rule::NewLeadersLockStagedKeys)
+            || local.replica.staged.visit_keys::<M>(|table, key| {
+                self.try_lock(txn, tables.key(table, key));
+            });
+        let key = if are_named { own_key } else { LockKey::Whole };
+        self.scripts.hold(txn, &[LockRequest { key, access: Access::Write }], &mut self.table);
+        self.set_phase(txn, Phase::Inherited);
+    }
+
+    /// Returns whether any long script is registered.
+    #[inline]
+    pub(crate) fn has_scripts(&self) -> bool {
+        !self.scripts.is_empty()
+    }
+
+    /// Returns the requests for the whole partition that wait for long scripts. No other request
+    /// queues behind them.
+    pub(crate) fn behind_scripts(&self) -> impl Iterator<Item = Ticket> {
+        self.behind_scripts.keys().copied()
+    }
+
     /// Returns whether a long script is registered. [`Locks::release`] removes it.
     pub(crate) fn has_script(&self, txn: TxnId) -> bool {
         self.scripts.0.iter().any(|script| script.txn == txn)
@@ -168,14 +210,15 @@ impl Locks {
 
     /// Returns the script that stages or commits its writes, with its phase.
     pub(crate) fn staging_script(&self) -> Option<(TxnId, Phase)> {
-        let script = self.scripts.0.iter().find(|script| script.phase != Phase::Running)?;
+        let script = self.scripts.0.iter().find(|script| script.phase >= Phase::Staging)?;
         Some((script.txn, script.phase))
     }
 
     /// Advances a script that has run to its end. `SCRIPT KILL` can no longer stop it, so requests
     /// for its keys wait instead of failing with [`Refusal::Busy`].
     pub(crate) fn set_phase(&mut self, txn: TxnId, phase: Phase) {
-        assert!(self.staging_script().is_none_or(|(other, _)| other == txn));
+        let is_own = |(other, _)| other == txn;
+        assert!(phase < Phase::Staging || self.staging_script().is_none_or(is_own));
         self.busy.remove(&txn);
         self.scripts.0.iter_mut().filter(|one| one.txn == txn).for_each(|one| one.phase = phase);
     }
@@ -279,9 +322,9 @@ impl Locks {
         }) && enabled(Rule::PartitionLocksWaitApart)
     }
 
-    /// Aborts the long scripts that have not proposed their commit. Each notices in its next turn.
-    pub(crate) fn abort_scripts(&mut self, effects: &mut Vec<PartitionEffect>) {
-        while let Some(script) = self.scripts.0.iter().find(|one| one.phase != Phase::Committing) {
+    /// Releases the locks of the long scripts up to the phase `last`. Each notices in its next turn.
+    pub(crate) fn abort_scripts(&mut self, last: Phase, effects: &mut Vec<PartitionEffect>) {
+        while let Some(script) = self.scripts.0.iter().find(|script| script.phase <= last) {
             self.release(script.txn, effects);
         }
     }

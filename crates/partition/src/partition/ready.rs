@@ -4,10 +4,12 @@
 use super::Partition;
 use crate::commit::Leader;
 use crate::effect::PartitionEffect;
+use crate::local::LocalReplica;
+use crate::locks::{Locks, Phase};
 use crate::op::{OpOutcome, OpWaiter};
 use crate::proposals::{Completion, Completions, ProposalPipeline, ProposedEntry};
 use crate::record::OutcomeMarker;
-use crate::replica::{Applied, ApplyResults};
+use crate::replica::{Applied, ApplyResults, Mutation};
 use crate::snapshots::ToSnapshotStore;
 use quorate_base::error::Damaged;
 use quorate_base::ids::{Incarnation, Millis, NodeId, Now, TableIndex, Term};
@@ -169,6 +171,11 @@ impl<M: StateMachine> Partition<M> {
         output.committed = committed;
         output.clear();
         self.update_leadership(now, effects, turn);
+        if let Some(leader) = &mut self.leader
+            && (!self.local.replica.staged.is_empty() || leader.locks.has_scripts())
+        {
+            settle_staged(&mut leader.locks, &mut self.local, effects);
+        }
         self.local.kind.logged().end_cycle(now.mono, &mut turn.outcomes);
         Ok(())
     }
@@ -313,7 +320,6 @@ impl<M: StateMachine> Partition<M> {
             && !self.pipeline().is_some_and(|pipeline| pipeline.is_closing)
             && self.comparer.allows_serving(&self.local, term)
             && self.local.try_claim_writer()
-            && (self.is_led_here() && term == self.local.term || self.local.try_settle_staged())
             && (self.is_led_here() || self.local.try_init_clock(now));
         if self.is_led_here() && (!serves || term != self.local.term) {
             self.step_down(now, effects, turn);
@@ -400,7 +406,7 @@ impl<M: StateMachine> Partition<M> {
         self.local.kind.logged().reject(completions.len());
         let (mut leader, mut cx) = self.split(now, effects);
         if let Some(leader) = leader.as_mut().filter(|_| enabled(Rule::RollbacksAbortLongScripts)) {
-            leader.locks.abort_scripts(cx.effects);
+            leader.locks.abort_scripts(Phase::Staging, cx.effects);
         }
         for completion in completions {
             turn.outcomes.extend(completion.waiters().map(|waiter| (waiter, OpOutcome::NotLeader)));
@@ -419,5 +425,22 @@ impl<M: StateMachine> Partition<M> {
                 _ => {}
             }
         }
+    }
+}
+
+/// Continues with the staged writes that no script of this term commits: applies an earlier leader's
+/// committed writes step by step, and discards any others.
+#[cold]
+fn settle_staged<M: StateMachine>(
+    locks: &mut Locks,
+    local: &mut LocalReplica<M>,
+    effects: &mut Vec<PartitionEffect>,
+) {
+    let (is_done, log) = (local.replica.staged.is_empty(), local.kind.logged());
+    match locks.staging_script() {
+        Some((txn, Phase::Inherited)) if is_done => locks.release(txn, effects),
+        Some((_, Phase::Inherited)) => log.propose_settlement(Mutation::ApplyStaged),
+        None if !is_done => log.propose_settlement(Mutation::DiscardStaged),
+        _ => {}
     }
 }

@@ -32,16 +32,18 @@ impl<M: StateMachine> Partition<M> {
         effects: &mut Vec<PartitionEffect>,
         turn: &mut ReadyOutput,
     ) -> bool {
-        let leads = self.is_led_here();
+        let (leads, is_stepping) = (self.is_led_here(), self.replica().staged.is_partly_applied());
         let Some(pipeline) = self.pipeline_mut() else { return true };
-        // Only a leader has certainly applied all entries.
-        pipeline.is_closing |= leads;
+        // Only a leader has certainly applied all entries. It needs the log for the remaining steps
+        // of a long script.
+        pipeline.is_closing |= leads && !is_stepping;
         if leads || !pipeline.is_closing || !pipeline.is_idle() {
             return false;
         }
         let term = Term(pipeline.group().term() + 1);
         (self.local.kind, self.snapshots) = (Kind::InMemory, Snapshots::default());
         self.local.replica.abandon_snapshot();
+        // A script may have committed in the last entry.
         self.local.replica.finish_staged();
         self.local.replica.staged.discard();
         self.local.replica.txns.linger(LINGER);
