@@ -137,7 +137,12 @@ async fn download(client: &mut Client, reply: &Value) -> Checked<Option<Vec<(Vec
 async fn truncate_segment(rng: &mut fastrand::Rng) -> Checked {
     let archive = Archive::open(inspect("archive"), None).await.map_err(unreadable)?;
     let last = archive.last_sequence().await.map_err(unreadable)?.unwrap();
-    let sequence = rng.u64(1..=last);
+    // If the partitions began again from snapshots before the first cut, nothing needs the earlier
+    // segments, and the archiver does not read them back.
+    let history = History::read(&archive).await.map_err(unreadable)?;
+    let oldest = history.oldest().await.map_err(unreadable)?;
+    let first = oldest.chains.first_segment().into_iter().fold(oldest.mark.sequence, u64::min);
+    let sequence = rng.u64(first.max(1)..=last);
     trace!("fault", "segment {sequence} is truncated");
     std::fs::write(directory("archive").join(segment_name(sequence)), "QRAR").unwrap();
     // A pass takes half a second for each segment, and may have just missed this one.
