@@ -87,7 +87,7 @@ pub struct Workspace {
     swaps: Option<Swaps>,
     replay: ReplayTime,
     /// Set if replicas will apply the effects in steps.
-    steps: Option<Box<replay::Steps>>,
+    steps: Option<Box<replay::EffectSteps>>,
     /// The limit on the size of the effects, in bytes.
     bytes_max: usize,
     rng_state: u64,

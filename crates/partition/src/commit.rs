@@ -30,7 +30,7 @@ use self::exchange::VoteExchange;
 use self::status_query::StatusQueries;
 use self::timeouts::RetryTimers;
 use crate::liveness::Liveness;
-use crate::locks::{LockOwner, Locks, Phase};
+use crate::locks::{LockOwner, Locks, ScriptPhase, script_id};
 use crate::proposals::Completion;
 use crate::replica::{Applied, Mutation};
 use quorate_base::ids::{PartitionId, Term, TxnId};
@@ -97,7 +97,8 @@ impl Leader {
         let mut leader = Leader::new(cx.local.id);
         // A leader-only partition has just discarded its keys, so the remaining writes go too.
         if cx.local.replica.staged.is_partly_applied() && !cx.local.kind.is_leader_only() {
-            leader.locks.inherit_script(cx.local);
+            let txn = script_id(cx.local.node, cx.local.incarnation, 0);
+            leader.locks.inherit_script(txn, &cx.local.replica);
         }
         let intents = cx.local.replica.txns.intents().iter();
         let locked: Vec<_> =
@@ -128,9 +129,9 @@ impl Leader {
     /// requests.
     pub(crate) fn step_down<M: StateMachine>(mut self, cx: &mut CommitContext<'_, M>) {
         let last = if enabled(Rule::DeposedLeadersReleaseScripts) {
-            Phase::Inherited
+            ScriptPhase::Inherited
         } else {
-            Phase::Staging
+            ScriptPhase::Staging
         };
         self.locks.abort_scripts(last, cx.effects);
         self.locks.cancel_all(cx.effects);

@@ -6,7 +6,7 @@
 
 mod scripts;
 
-pub(crate) use self::scripts::{Phase, script_id};
+pub(crate) use self::scripts::{ScriptPhase, script_id};
 
 use self::scripts::LongScripts;
 use crate::effect::PartitionEffect;

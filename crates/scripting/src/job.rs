@@ -16,7 +16,6 @@ use super::coroutine::{Coroutine, Slice};
 use super::locked_keys::{KEYS_MAX, KeyFetch, LockedKeySource, LockedKeys, OnMissingKey};
 use super::tally::CommandTally;
 use super::{Evaluator, RetryReason, RunContext};
-use crate::run_time::{JobTime, KILLED, timed_out};
 use crate::undeclared_keys::{PREDICTED_KEYS_MAX, UndeclaredKeys};
 use quorate_base::ids::{PartitionId, TableSet, TxnId};
 use quorate_batch::machine::TxnCost;
@@ -33,7 +32,6 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::time::Duration;
 
 /// The maximum number of restarts for missing keys, per call and attempt. Keys that a long run
 /// fetches without a restart do not count. At the limit, the call fails with an error.
@@ -115,15 +113,6 @@ pub enum JobStep {
     MoreTime,
     /// Abort the transaction without any effect.
     Abort(Refusal),
-}
-
-/// A reason to abort a job, after which its calls start again.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Interruption {
-    /// Independent calls have delayed each other for too long, and continue apart.
-    Split,
-    /// A long program has used only this partition so far, and is better off [there](crate::long).
-    Return(PartitionId),
 }
 
 impl Job {
@@ -209,38 +198,6 @@ impl Job {
             && *refusal != Refusal::Replaced
     }
 
-    /// Adds a run that `took` this long and ended in `step` to `time`, and stops the next call if it
-    /// has reached `limit`. Returns the step to take.
-    pub fn spend(
-        &mut self,
-        time: &mut JobTime,
-        took: Duration,
-        step: JobStep,
-        limit: Duration,
-    ) -> JobStep {
-        if !time.add(took, self.next_index(), &step, limit) || self.next_call().is_none() {
-            return step;
-        }
-        self.stop(timed_out(limit));
-        if matches!(step, JobStep::MoreTime) { JobStep::Yield } else { step }
-    }
-
-    /// Returns the reason to abort the job instead of taking `step`, if there is one.
-    pub fn interruption(
-        &self,
-        step: &JobStep,
-        time: &JobTime,
-        may_return: bool,
-    ) -> Option<Interruption> {
-        let is_unfinished = matches!(step, JobStep::Keys(_) | JobStep::Yield | JobStep::MoreTime);
-        if is_unfinished && self.may_split() && time.is_batch_late() {
-            return Some(Interruption::Split);
-        }
-        let is_long = matches!(step, JobStep::MoreTime);
-        let returns = is_long && may_return && !self.may_split() && self.stopped.is_empty();
-        returns.then(|| self.locked.home().map(Interruption::Return))?
-    }
-
     /// Returns the index of the first call that is not done.
     pub fn next_index(&self) -> usize {
         self.done.answers.len()
@@ -251,15 +208,16 @@ impl Job {
         (self.next_index() < self.calls.ops().len()).then(|| self.calls.ops().op(self.next_index()))
     }
 
-    /// Stops the next call for `SCRIPT KILL` or `FUNCTION KILL`.
-    pub fn kill(&mut self) {
-        self.stop(KILLED.into());
-    }
-
     /// Makes the next call fail with `error` as its reply, without any effect. The remaining calls
     /// still run.
     pub fn stop(&mut self, error: String) {
         self.stopped.insert(self.next_index(), error);
+    }
+
+    /// Returns the partition that holds all keys so far, if there is one and the calls must commit
+    /// together. A long program is then better off [in place](crate::long).
+    pub(crate) fn home(&self) -> Option<PartitionId> {
+        self.locked.home().filter(|_| !self.may_split() && self.stopped.is_empty())
     }
 
     /// Runs the remaining calls, and returns the next step.

@@ -21,7 +21,7 @@ use crate::call::{
 use crate::coroutine::{Coroutine, Slice, Slices};
 use crate::evaluator::CallOutcome;
 use crate::job::{Job, REFRESHES_MAX};
-use crate::run_time::{CallStatus, KILLED, Verdict, Watchdog, timed_out};
+use crate::run_time::{CallStatus, KILLED, LimitAction, LimitCheck, timed_out};
 use crate::schedule::with_sources;
 use crate::tally::CommandTally;
 use crate::transaction::{Transaction, is_transaction, visit_keys};
@@ -107,7 +107,7 @@ pub struct LongRun {
     /// The run in progress, or `None` if the next turn starts one.
     run: Option<Coroutine<RunEnd>>,
     refreshes: u32,
-    watchdog: Watchdog,
+    limits_check: LimitCheck,
     /// The commit of a run that has ended, with the run's commands.
     commit: Option<(LongCommit, CommandTally)>,
 }
@@ -191,8 +191,16 @@ impl LongRun {
         let (keys, current, stopped) = (RefCell::new(keys), Cell::new(0), RefCell::default());
         let program =
             Rc::new(Program { transaction, is_transaction, home, keys, current, stopped });
-        let (evaluator, watchdog) = (evaluator.fork(), Watchdog::default());
-        Ok(LongRun { batch, program, evaluator, run: None, refreshes: 0, watchdog, commit: None })
+        let (evaluator, limits_check) = (evaluator.fork(), LimitCheck::default());
+        Ok(LongRun {
+            batch,
+            program,
+            evaluator,
+            run: None,
+            refreshes: 0,
+            limits_check,
+            commit: None,
+        })
     }
 
     /// Returns the call that is running, with its index.
@@ -217,23 +225,23 @@ impl LongRun {
     ) -> Turn {
         let may_abort = self.commit.as_ref().is_none_or(|(commit, _)| commit.may_abort());
         let progress = if status.is_abandoned && may_abort {
-            Progress::Aborted
+            TurnResult::Aborted
         } else if self.commit.is_some() {
             self.commit_step(bucket, now, out)
         } else if status.needs_time {
-            Progress::Answered(vec![NEEDS_TIME])
+            TurnResult::Answered(vec![NEEDS_TIME])
         } else if status.call.is_some_and(|call| self.enforce_limits(call, bucket)) {
-            Progress::Turn(Turn::Between)
+            TurnResult::Turn(Turn::Between)
         } else {
             self.run_slice(bucket, slice, now, out)
         };
         let (executed, tally) = match progress {
-            Progress::Turn(turn) => return turn,
-            Progress::Aborted => (aborted(take(&mut self.batch)), CommandTally::default()),
-            Progress::Answered(answer) => {
+            TurnResult::Turn(turn) => return turn,
+            TurnResult::Aborted => (aborted(take(&mut self.batch)), CommandTally::default()),
+            TurnResult::Answered(answer) => {
                 (answered(take(&mut self.batch), &answer), CommandTally::default())
             }
-            Progress::Committed(executed, tally) => (executed, tally),
+            TurnResult::Committed(executed, tally) => (executed, tally),
         };
         self.run = None;
         bucket.end_script(&self.program.keys.borrow(), out);
@@ -242,14 +250,14 @@ impl LongRun {
 
     /// Returns whether the running call has been stopped, without any effect.
     fn enforce_limits(&mut self, status: CallStatus, bucket: &mut Bucket<Redis>) -> bool {
-        let error = match self.watchdog.check(status) {
-            Verdict::Continue => return false,
-            Verdict::MarkBusy => {
+        let error = match self.limits_check.check(status) {
+            LimitAction::Continue => return false,
+            LimitAction::MarkBusy => {
                 bucket.mark_script_busy(&self.program.keys.borrow());
                 return false;
             }
-            Verdict::Killed => KILLED.to_owned(),
-            Verdict::OutOfTime => timed_out(status.time_max),
+            LimitAction::Killed => KILLED.to_owned(),
+            LimitAction::OutOfTime => timed_out(status.time_max),
         };
         let mut answer = Vec::new();
         Reply::new(&mut answer, false).error(&error);
@@ -265,18 +273,18 @@ impl LongRun {
         slice: Slice,
         now: Now,
         out: &mut Outbox,
-    ) -> Progress {
+    ) -> TurnResult {
         if !self.program.is_transaction
             && let Some(answer) = self.program.stopped.take().remove(&0)
         {
-            return Progress::Answered(answer);
+            return TurnResult::Answered(answer);
         }
         let status = bucket.begin_turn(&mut self.program.keys.borrow_mut(), now, out);
         match status {
             ScriptStatus::Ready => {}
-            ScriptStatus::Waiting => return Progress::Turn(Turn::Waiting),
-            ScriptStatus::Refused(refusal) => return Progress::refused(&refusal),
-            ScriptStatus::Aborted => return Progress::Aborted,
+            ScriptStatus::Waiting => return TurnResult::Turn(Turn::Waiting),
+            ScriptStatus::Refused(refusal) => return TurnResult::refused(&refusal),
+            ScriptStatus::Aborted => return TurnResult::Aborted,
         }
         if self.run.is_none() {
             let (program, evaluator) = (self.program.clone(), Box::new(self.evaluator.fork()));
@@ -284,46 +292,51 @@ impl LongRun {
         }
         let end = self.run.as_mut().map(|run| run.resume(slice));
         bucket.end_turn(&mut self.program.keys.borrow_mut());
-        let Some(end) = end else { return Progress::refused(&Refusal::Exhausted) };
-        let Some(end) = end else { return Progress::Turn(Turn::Running) };
+        let Some(end) = end else { return TurnResult::refused(&Refusal::Exhausted) };
+        let Some(end) = end else { return TurnResult::Turn(Turn::Running) };
         self.run = None;
         match end {
-            RunEnd::Restart => Progress::Turn(Turn::Running),
-            RunEnd::NeedsLocks => Progress::Answered(vec![NEEDS_LOCKS]),
+            RunEnd::Restart => TurnResult::Turn(Turn::Running),
+            RunEnd::NeedsLocks => TurnResult::Answered(vec![NEEDS_LOCKS]),
             RunEnd::Done(..)
                 if self.refreshes < REFRESHES_MAX && self.program.keys.borrow().is_stale() =>
             {
                 self.refreshes += 1;
                 self.program.keys.borrow_mut().restart();
-                Progress::Turn(Turn::Between)
+                TurnResult::Turn(Turn::Between)
             }
             RunEnd::Done(commit) => {
                 self.commit = Some(*commit);
-                Progress::Turn(Turn::Between)
+                TurnResult::Turn(Turn::Between)
             }
         }
     }
 
-    fn commit_step(&mut self, bucket: &mut Bucket<Redis>, now: Now, out: &mut Outbox) -> Progress {
+    fn commit_step(
+        &mut self,
+        bucket: &mut Bucket<Redis>,
+        now: Now,
+        out: &mut Outbox,
+    ) -> TurnResult {
         let Some((commit, tally)) = &mut self.commit else { unreachable!("the run has ended") };
         match bucket.commit_step(&self.program.keys.borrow(), commit, &mut self.batch, now, out) {
-            CommitStatus::Running => Progress::Turn(Turn::Between),
-            CommitStatus::Waiting => Progress::Turn(Turn::Waiting),
+            CommitStatus::Running => TurnResult::Turn(Turn::Between),
+            CommitStatus::Waiting => TurnResult::Turn(Turn::Waiting),
             // The commit protocol reports the error of a transaction.
             CommitStatus::Refused(_) if self.program.is_transaction => {
-                Progress::Answered(vec![NEEDS_LOCKS])
+                TurnResult::Answered(vec![NEEDS_LOCKS])
             }
-            CommitStatus::Refused(refusal) => Progress::refused(&refusal),
-            CommitStatus::Aborted => Progress::Aborted,
+            CommitStatus::Refused(refusal) => TurnResult::refused(&refusal),
+            CommitStatus::Aborted => TurnResult::Aborted,
             CommitStatus::Ended(parked) => {
-                Progress::Committed(Executed::Parked(parked), take(tally))
+                TurnResult::Committed(Executed::Parked(parked), take(tally))
             }
         }
     }
 }
 
 /// The result of a turn's work. All but the first end the program.
-enum Progress {
+enum TurnResult {
     Turn(Turn),
     /// The program has had no effect, and its sender may try again.
     Aborted,
@@ -333,11 +346,11 @@ enum Progress {
     Committed(Executed, CommandTally),
 }
 
-impl Progress {
-    fn refused(refusal: &Refusal) -> Progress {
+impl TurnResult {
+    fn refused(refusal: &Refusal) -> TurnResult {
         let mut answer = Vec::new();
         Redis::refuse(refusal, &mut answer);
-        Progress::Answered(answer)
+        TurnResult::Answered(answer)
     }
 }
 

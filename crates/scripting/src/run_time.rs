@@ -4,7 +4,8 @@
 //! lock. All of these runs count against `limits.script_time`, or a script that always finds one more
 //! key would never end.
 
-use crate::job::JobStep;
+use crate::job::{Job, JobStep};
+use quorate_base::ids::PartitionId;
 use std::time::Duration;
 
 /// A batch of independent calls is split once they have run for this long in total.
@@ -14,7 +15,7 @@ const BATCH_TIME_MAX: Duration = Duration::from_secs(1);
 pub const SPLIT_AFTER: Duration = Duration::from_millis(250);
 
 /// The reply of a script that `SCRIPT KILL` or `FUNCTION KILL` has stopped.
-pub(crate) const KILLED: &str = "ERR Script killed by user with SCRIPT KILL... It had no effect.";
+pub const KILLED: &str = "ERR Script killed by user with SCRIPT KILL... It had no effect.";
 
 /// Returns the reply of a script that has run for `limit`.
 pub(crate) fn timed_out(limit: Duration) -> String {
@@ -37,7 +38,7 @@ pub struct CallStatus {
 
 /// The action that a long call's status requires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Verdict {
+pub enum LimitAction {
     /// Run the slice.
     Continue,
     /// Make requests for the call's keys fail with `-BUSY`, and run the slice.
@@ -50,26 +51,35 @@ pub enum Verdict {
 
 /// The check that precedes each slice of a long program.
 #[derive(Debug, Default)]
-pub struct Watchdog {
+pub struct LimitCheck {
     is_busy: bool,
 }
 
-impl Watchdog {
-    /// Returns the action for a call's status. It is [`Verdict::MarkBusy`] at most once.
-    pub fn check(&mut self, status: CallStatus) -> Verdict {
+impl LimitCheck {
+    /// Returns the action for a call's status. It is [`LimitAction::MarkBusy`] at most once.
+    pub fn check(&mut self, status: CallStatus) -> LimitAction {
         if status.is_killed {
-            Verdict::Killed
+            LimitAction::Killed
         } else if status.elapsed >= status.time_max {
-            Verdict::OutOfTime
+            LimitAction::OutOfTime
         } else if status.elapsed >= status.busy_after && !self.is_busy {
             self.is_busy = true;
             let ms = status.busy_after.as_millis();
             log::warn!(target: "script", "a script has run for {ms} ms: commands on its keys now return BUSY");
-            Verdict::MarkBusy
+            LimitAction::MarkBusy
         } else {
-            Verdict::Continue
+            LimitAction::Continue
         }
     }
+}
+
+/// A reason to abort a job, after which its calls start again.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Interruption {
+    /// Independent calls have delayed each other for too long, and continue apart.
+    Split,
+    /// A long program has used only this partition so far, and is better off [there](crate::long).
+    Return(PartitionId),
 }
 
 /// The running time of a job's calls.
@@ -88,20 +98,45 @@ impl JobTime {
         self.of_call
     }
 
+    /// Adds a run that `took` this long and ended in `step`, and stops the job's next call if it has
+    /// reached `limit`. Returns the step to take.
+    pub fn spend(
+        &mut self,
+        job: &mut Job,
+        took: Duration,
+        step: JobStep,
+        limit: Duration,
+    ) -> JobStep {
+        if !self.add(took, job.next_index(), &step, limit) || job.next_call().is_none() {
+            return step;
+        }
+        job.stop(timed_out(limit));
+        if matches!(step, JobStep::MoreTime) { JobStep::Yield } else { step }
+    }
+
+    /// Returns the reason to abort the job instead of taking `step`, if there is one.
+    pub fn interruption(
+        &self,
+        job: &Job,
+        step: &JobStep,
+        may_return: bool,
+    ) -> Option<Interruption> {
+        let is_unfinished = matches!(step, JobStep::Keys(_) | JobStep::Yield | JobStep::MoreTime);
+        if is_unfinished && job.may_split() && self.is_batch_late() {
+            return Some(Interruption::Split);
+        }
+        let returns = matches!(step, JobStep::MoreTime) && may_return;
+        returns.then(|| job.home().map(Interruption::Return))?
+    }
+
     /// Returns whether a batch has reached its time limit, so that its calls must continue apart.
-    pub(crate) fn is_batch_late(&self) -> bool {
+    fn is_batch_late(&self) -> bool {
         self.of_all >= BATCH_TIME_MAX
     }
 
     /// Adds the duration of a run that has left the job at the call with index `next`, in
     /// need of `step`. Returns whether that call has reached `limit` and must be stopped.
-    pub(crate) fn add(
-        &mut self,
-        took: Duration,
-        next: usize,
-        step: &JobStep,
-        limit: Duration,
-    ) -> bool {
+    fn add(&mut self, took: Duration, next: usize, step: &JobStep, limit: Duration) -> bool {
         self.of_all += took;
         (self.furthest, self.of_call) = match step {
             JobStep::Refresh => (0, Duration::ZERO),
@@ -136,14 +171,19 @@ mod tests {
 
     #[test]
     fn call_is_marked_busy_once_and_then_runs_out_of_time() {
-        let mut watchdog = Watchdog::default();
+        let mut limits_check = LimitCheck::default();
         let mut check = |(seconds, is_killed): (u32, bool)| {
             let elapsed = seconds * SECOND;
-            watchdog.check(CallStatus { elapsed, is_killed, time_max: LIMIT, busy_after: SECOND })
+            limits_check.check(CallStatus {
+                elapsed,
+                is_killed,
+                time_max: LIMIT,
+                busy_after: SECOND,
+            })
         };
-        let verdicts = [(0, false), (1, false), (2, false), (2, true), (3, false)].map(&mut check);
-        use Verdict::{Continue, Killed, MarkBusy, OutOfTime};
-        assert_eq!(verdicts, [Continue, MarkBusy, Continue, Killed, OutOfTime]);
+        let actions = [(0, false), (1, false), (2, false), (2, true), (3, false)].map(&mut check);
+        use LimitAction::{Continue, Killed, MarkBusy, OutOfTime};
+        assert_eq!(actions, [Continue, MarkBusy, Continue, Killed, OutOfTime]);
     }
 
     #[test]

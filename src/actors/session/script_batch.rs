@@ -17,10 +17,10 @@ use quorate_scripting::batching::{
     CallGroup, GroupSplit, QueuedCall, ReadyBatch, TxnBatchId, split,
 };
 use quorate_scripting::call::CallList;
-use quorate_scripting::job::{
-    CallProgress, CallResults, Interruption, Job, JobMode, JobStep, LongCall,
+use quorate_scripting::job::{CallProgress, CallResults, Job, JobMode, JobStep, LongCall};
+use quorate_scripting::run_time::{
+    Interruption, JobTime, KILLED, LimitAction, LimitCheck, SPLIT_AFTER,
 };
-use quorate_scripting::run_time::{JobTime, SPLIT_AFTER, Verdict, Watchdog};
 use quorate_txn::coordinator::{LockedRead, NextStep};
 use quorate_txn::protocol::{TxnPart, TxnResult, Watched};
 use std::collections::BTreeMap;
@@ -204,7 +204,7 @@ impl BatchDriver<'_> {
     async fn drive(&mut self, first: BTreeMap<PartitionId, TxnPart>) -> Result<(), TxnResult> {
         let mut needs = if first.is_empty() { self.run_here() } else { JobStep::Keys(first) };
         loop {
-            if let Some(reason) = self.job.interruption(&needs, &self.time, self.terms.may_return) {
+            if let Some(reason) = self.time.interruption(&self.job, &needs, self.terms.may_return) {
                 needs = JobStep::Abort(Refusal::Busy);
                 if let Interruption::Return(home) = reason {
                     self.home = Some(home);
@@ -280,7 +280,7 @@ impl BatchDriver<'_> {
 
     fn spend(&mut self, begun: Instant, needs: JobStep) -> JobStep {
         let limit = self.worker.node.limits().script_time;
-        self.job.spend(&mut self.time, begun.elapsed(), needs, limit)
+        self.time.spend(&mut self.job, begun.elapsed(), needs, limit)
     }
 
     /// Runs the next call in slices.
@@ -301,7 +301,8 @@ impl BatchDriver<'_> {
         let (Some(mut run), Some(call)) = (run, self.job.next_call()) else {
             return Ok(JobStep::Abort(Refusal::Exhausted));
         };
-        let (listed, since, mut watchdog) = (long.list(&call), Instant::now(), Watchdog::default());
+        let (listed, since, mut limits_check) =
+            (long.list(&call), Instant::now(), LimitCheck::default());
         let time_max = permit.time_max.min(script_time.saturating_sub(self.time.of_call()));
         let ended = loop {
             tokio::select! {
@@ -312,15 +313,15 @@ impl BatchDriver<'_> {
             let threshold = worker.scripts.busy_threshold();
             let must_split =
                 self.job.may_split() && requested_at.elapsed() >= SPLIT_AFTER.min(threshold);
-            match watchdog.check(listed.status(time_max, threshold)) {
-                Verdict::Killed => {
-                    self.job.kill();
+            match limits_check.check(listed.status(time_max, threshold)) {
+                LimitAction::Killed => {
+                    self.job.stop(KILLED.into());
                     return Ok(JobStep::Yield);
                 }
-                Verdict::OutOfTime => break Ok(JobStep::MoreTime),
+                LimitAction::OutOfTime => break Ok(JobStep::MoreTime),
                 _ if must_split => return Ok(JobStep::Abort(Refusal::Busy)),
-                Verdict::MarkBusy => self.send_step(NextStep::Busy),
-                Verdict::Continue => {}
+                LimitAction::MarkBusy => self.send_step(NextStep::Busy),
+                LimitAction::Continue => {}
             }
             match run.resume(long_slice(worker)) {
                 CallProgress::Running => {}

@@ -34,7 +34,7 @@ const STEP_STATES_MAX: (usize, usize) = (1 << 10, 1 << 20);
 
 /// The places at which effects are divided into steps.
 #[derive(Debug, Default)]
-pub(super) struct Steps {
+pub(super) struct EffectSteps {
     /// The number of effects before each break.
     breaks: Vec<usize>,
     since_break: Duration,

@@ -14,7 +14,7 @@ use super::parking::ParkedBatch;
 use super::{Bucket, LongScript, Outbox};
 use crate::Partition;
 use crate::local::LocalReplica;
-use crate::locks::Phase;
+use crate::locks::ScriptPhase;
 use crate::op::{OpWaiter, Parked};
 use crate::proposals::Completion;
 use crate::replica::Mutation;
@@ -140,13 +140,13 @@ impl<M: StateMachine> Bucket<M> {
             // The new leader of a leader-only partition may have yet to discard a partly applied
             // script. Its chunks must not pass for this script's if raft rejects the next entry.
             if locks.staging_script().is_some() || local.replica.staged.is_partly_applied() {
-                locks.set_phase(script.txn, Phase::Finished);
+                locks.set_phase(script.txn, ScriptPhase::Finished);
                 return CommitStatus::Waiting;
             }
             if let Err(refusal) = self.memory.budget.admit(growth, adds_data.then(|| ops.bytes())) {
                 return CommitStatus::Refused(refusal);
             }
-            locks.set_phase(script.txn, Phase::Staging);
+            locks.set_phase(script.txn, ScriptPhase::Staging);
             // An aborted script's chunks may still be there.
             local.propose(Mutation::DiscardStaged, Completion::Nothing, now);
         }
@@ -154,7 +154,7 @@ impl<M: StateMachine> Bucket<M> {
             return wait_for_log(commit, local);
         }
         if writes {
-            locks.set_phase(script.txn, Phase::Committing);
+            locks.set_phase(script.txn, ScriptPhase::Committing);
             local.propose(Mutation::ApplyStaged, Completion::Nothing, now);
             commit.effects.ops = Batch::new();
         }

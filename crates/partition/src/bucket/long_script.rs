@@ -85,7 +85,7 @@ impl<M: StateMachine> Bucket<M> {
         declared: impl Iterator<Item = LockKey>,
     ) -> Option<LongScript<M>> {
         let (locks, local) = self.partitions.touch(partition)?.locks_and_replica()?;
-        let txn = script_id(local, self.parking.next_ticket().0);
+        let txn = script_id(self.node, self.incarnation, self.parking.next_ticket().0);
         let hasher = local.replica.tables().hasher();
         let own_key = Some(locks.add_script(txn, access, hasher));
         let keys =

@@ -22,9 +22,9 @@
 
 use super::{Locks, WaitingRequest};
 use crate::effect::PartitionEffect;
-use crate::local::LocalReplica;
+use crate::replica::Replica;
 use hashbrown::HashTable;
-use quorate_base::ids::{Age, TableIndex, TxnId};
+use quorate_base::ids::{Age, Incarnation, NodeId, TableIndex, TxnId};
 use quorate_base::rules::{Rule, enabled};
 use quorate_batch::machine::StateMachine;
 use quorate_batch::refusal::Refusal;
@@ -45,13 +45,13 @@ struct ScriptLocks {
     explicit: Vec<LockRequest>,
     /// Whether `explicit` includes the whole partition.
     has_all: bool,
-    phase: Phase,
+    phase: ScriptPhase,
 }
 
 /// A script's progress towards its commit. At most one script of a partition is past `Finished`,
 /// because the replicas have room for the [staged writes](crate::replica::StagedWrites) of one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Phase {
+pub(crate) enum ScriptPhase {
     /// The script may need more locks.
     #[default]
     Running,
@@ -68,9 +68,8 @@ pub(crate) enum Phase {
 /// The bit that distinguishes a script's id from the ids of a Coordinator's transactions.
 const SCRIPT_BIT: u64 = 1 << 63;
 
-/// Returns the id of a script at this replica. A later script must have a higher `number`.
-pub(crate) fn script_id<M>(local: &LocalReplica<M>, number: u64) -> TxnId {
-    let (node, incarnation) = (local.node, local.incarnation);
+/// Returns the id of a script on a node. A later script must have a higher `number`.
+pub(crate) fn script_id(node: NodeId, incarnation: Incarnation, number: u64) -> TxnId {
     TxnId { node, incarnation, sequence: SCRIPT_BIT | number, attempt: 1 }
 }
 
@@ -90,7 +89,7 @@ impl ScriptLocks {
     }
 
     fn is_woundable(&self) -> bool {
-        self.phase == Phase::Running || !enabled(Rule::CommittingScriptsKeepTheirLocks)
+        self.phase == ScriptPhase::Running || !enabled(Rule::CommittingScriptsKeepTheirLocks)
     }
 
     fn hold(&mut self, lock_request: LockRequest, table: &mut LockTable) {
@@ -107,7 +106,7 @@ impl LongScripts {
 
     /// Returns whether the tables may contain a part of a script's writes.
     pub(super) fn is_any_committing(&self) -> bool {
-        self.0.iter().any(|script| script.phase >= Phase::Committing)
+        self.0.iter().any(|script| script.phase >= ScriptPhase::Committing)
     }
 
     /// Returns the scripts whose implicit locks forbid this access to a key.
@@ -179,16 +178,16 @@ impl Locks {
     /// Locks the keys of the staged writes that an earlier leader has left unapplied. The keys of its
     /// applied writes need no lock: a client that has seen them waits for the remaining ones.
     #[cold]
-    pub(crate) fn inherit_script<M: StateMachine>(&mut self, local: &LocalReplica<M>) {
-        let (txn, tables) = (script_id(local, 0), local.replica.tables());
+    pub(crate) fn inherit_script<M: StateMachine>(&mut self, txn: TxnId, replica: &Replica<M>) {
+        let tables = replica.tables();
         let own_key = self.add_script(txn, Access::Write, tables.hasher());
         let are_named = !enabled(Rule::NewLeadersLockStagedKeys)
-            || local.replica.staged.visit_keys::<M>(|table, key| {
+            || replica.staged.visit_keys::<M>(|table, key| {
                 self.try_lock(txn, tables.key(table, key));
             });
         let key = if are_named { own_key } else { LockKey::Whole };
         self.scripts.hold(txn, &[LockRequest { key, access: Access::Write }], &mut self.table);
-        self.set_phase(txn, Phase::Inherited);
+        self.set_phase(txn, ScriptPhase::Inherited);
     }
 
     /// Returns whether any long script is registered.
@@ -209,16 +208,16 @@ impl Locks {
     }
 
     /// Returns the script that stages or commits its writes, with its phase.
-    pub(crate) fn staging_script(&self) -> Option<(TxnId, Phase)> {
-        let script = self.scripts.0.iter().find(|script| script.phase >= Phase::Staging)?;
+    pub(crate) fn staging_script(&self) -> Option<(TxnId, ScriptPhase)> {
+        let script = self.scripts.0.iter().find(|script| script.phase >= ScriptPhase::Staging)?;
         Some((script.txn, script.phase))
     }
 
     /// Advances a script that has run to its end. `SCRIPT KILL` can no longer stop it, so requests
     /// for its keys wait instead of failing with [`Refusal::Busy`].
-    pub(crate) fn set_phase(&mut self, txn: TxnId, phase: Phase) {
+    pub(crate) fn set_phase(&mut self, txn: TxnId, phase: ScriptPhase) {
         let is_own = |(other, _)| other == txn;
-        assert!(phase < Phase::Staging || self.staging_script().is_none_or(is_own));
+        assert!(phase < ScriptPhase::Staging || self.staging_script().is_none_or(is_own));
         self.busy.remove(&txn);
         self.scripts.0.iter_mut().filter(|one| one.txn == txn).for_each(|one| one.phase = phase);
     }
@@ -323,7 +322,7 @@ impl Locks {
     }
 
     /// Releases the locks of the long scripts up to the phase `last`. Each notices in its next turn.
-    pub(crate) fn abort_scripts(&mut self, last: Phase, effects: &mut Vec<PartitionEffect>) {
+    pub(crate) fn abort_scripts(&mut self, last: ScriptPhase, effects: &mut Vec<PartitionEffect>) {
         while let Some(script) = self.scripts.0.iter().find(|script| script.phase <= last) {
             self.release(script.txn, effects);
         }

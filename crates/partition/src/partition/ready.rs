@@ -5,7 +5,7 @@ use super::Partition;
 use crate::commit::Leader;
 use crate::effect::PartitionEffect;
 use crate::local::LocalReplica;
-use crate::locks::{Locks, Phase};
+use crate::locks::{Locks, ScriptPhase};
 use crate::op::{OpOutcome, OpWaiter};
 use crate::proposals::{Completion, Completions, ProposalPipeline, ProposedEntry};
 use crate::record::OutcomeMarker;
@@ -406,7 +406,7 @@ impl<M: StateMachine> Partition<M> {
         self.local.kind.logged().reject(completions.len());
         let (mut leader, mut cx) = self.split(now, effects);
         if let Some(leader) = leader.as_mut().filter(|_| enabled(Rule::RollbacksAbortLongScripts)) {
-            leader.locks.abort_scripts(Phase::Staging, cx.effects);
+            leader.locks.abort_scripts(ScriptPhase::Staging, cx.effects);
         }
         for completion in completions {
             turn.outcomes.extend(completion.waiters().map(|waiter| (waiter, OpOutcome::NotLeader)));
@@ -438,8 +438,8 @@ fn settle_staged<M: StateMachine>(
 ) {
     let (is_done, log) = (local.replica.staged.is_empty(), local.kind.logged());
     match locks.staging_script() {
-        Some((txn, Phase::Inherited)) if is_done => locks.release(txn, effects),
-        Some((_, Phase::Inherited)) => log.propose_settlement(Mutation::ApplyStaged),
+        Some((txn, ScriptPhase::Inherited)) if is_done => locks.release(txn, effects),
+        Some((_, ScriptPhase::Inherited)) => log.propose_settlement(Mutation::ApplyStaged),
         None if !is_done => log.propose_settlement(Mutation::DiscardStaged),
         _ => {}
     }
