@@ -254,6 +254,8 @@ pub struct Snapshot {
     pub conflicts: u64,
     /// Applied log records that their leader should have refused.
     pub replay_faults: u64,
+    /// The bytes of the replies that the replicas retain for other nodes.
+    pub receipt_bytes: u64,
     /// Keys that anti-entropy found missing or stale on remote replicas.
     pub repairs: u64,
     /// Keys queued for delivery to remote replicas of eventual tables.

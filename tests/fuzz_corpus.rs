@@ -14,7 +14,8 @@ use quorate::net::frame;
 use quorate_archive::manifest::{Base, Catalog, Chain, Manifest, Mark};
 use quorate_base::ids::{Age, Incarnation, Millis, NodeId, PartitionId, TableIndex, TxnId};
 use quorate_base::slots::SlotRange;
-use quorate_batch::{Batch, OpHead};
+use quorate_batch::receipt::{ReceiptRelease, RequestId, receipt_of};
+use quorate_batch::{Batch, OpHead, Replies};
 use quorate_commands::{Redis, spec};
 use quorate_partition::record::{EntryWriter, OutcomeMarker};
 use quorate_partition::replica::{ApplyResults, Replica};
@@ -177,11 +178,16 @@ fn sections() -> Vec<u8> {
     writer.decide(txn(5), Decision::Abort);
     writer.applied(&[txn(4)], PartitionId(8));
     writer.new_incarnation(NodeId(3), Incarnation(8));
+    let mut replies = Replies::default();
+    replies.push(b":1\r\n");
+    let RequestId { origin, number } = txn(2).into();
+    writer.release(&ReceiptRelease { origin, numbers: 0..number + 2, open: [number].into() });
     let mark = OutcomeMarker {
         txn: txn(3),
         decision: Decision::Commit,
         synced: false,
         confirm_to: Default::default(),
+        receipt: receipt_of(&replies),
     };
     writer.take_with_markers(&[mark], Millis(2_000)).to_vec()
 }
@@ -336,6 +342,7 @@ fn samples() -> Vec<Sample> {
             "frames",
             "asked",
             frames(&[Packet::Execute {
+                incarnation: Incarnation(1),
                 id: 5,
                 epoch: 0,
                 batch: batch("get a\nset b 1"),

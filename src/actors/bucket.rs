@@ -57,6 +57,7 @@ use crate::net::frame::PIECE_BYTES;
 use actix::{Actor, Addr, AsyncContext, Context, Handler, Message};
 use quorate_base::ids::{NodeId, Now, PartitionId};
 use quorate_base::rules::{Rule, enabled};
+use quorate_batch::receipt::RequestId;
 use quorate_batch::{Batch, Replies};
 use quorate_cluster::barrier::Readiness;
 use quorate_cluster::presence::Period;
@@ -71,6 +72,7 @@ use quorate_wire::{Packet, RaftMessage, RaftMessages};
 use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -151,6 +153,15 @@ impl Requester {
         }
     }
 
+    /// Returns the identity of a batch from another node, which needs receipts.
+    fn request(&self) -> Option<RequestId> {
+        match self {
+            Requester::SameThread(..) => None,
+            Requester::Remote(answer) => answer.request(),
+            Requester::Partial(partly) => partly.requester.request(),
+        }
+    }
+
     /// Returns the period in which a client of this node sent the batch.
     fn period(&self) -> Period {
         match self {
@@ -214,6 +225,13 @@ impl Bucket {
         }
         let earlier = self.parked[place].replace(requester);
         assert!(earlier.is_none(), "the slot is free after its batch was answered");
+    }
+
+    /// Logs the receipts of a batch that has just been parked, if it comes from another node.
+    fn log_receipts(&mut self, parked: Parked, requester: &Requester) {
+        if let Some(request) = requester.request() {
+            self.core.parking.log_receipts(&mut self.core.partitions, parked, request);
+        }
     }
 
     fn now(&self) -> Now {
@@ -429,7 +447,10 @@ impl Handler<Execute> for Bucket {
         }
         let Execute { batch, replies, answer } = execute;
         let (period, requester) = (answer.period(), Requester::Remote(answer));
-        if period != Period::INTERNAL && !self.may_start(&requester) {
+        let has_room = |request: RequestId| self.core.has_room_for_receipts(&batch, request.origin);
+        if period != Period::INTERNAL && !self.may_start(&requester)
+            || !requester.request().is_none_or(has_room)
+        {
             let replies = not_executed(&batch);
             return requester.reply(batch, replies);
         }
@@ -677,6 +698,8 @@ impl Handler<SetSettings> for Bucket {
         self.set_memory_limits(&settings);
         if let Some(worker) = &self.worker {
             worker.configure(settings, limits);
+            let wait_ms = worker.node.limits().failover_wait.as_millis() as u64;
+            worker.router.failover_wait_ms.store(wait_ms, Ordering::Relaxed);
         }
         self.update_keyspace_events();
     }

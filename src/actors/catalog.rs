@@ -17,7 +17,6 @@
 //! A node needs the users and the map even before it can reach the catalog, so it keeps both on
 //! disk ([`DurableCopy`]).
 
-use crate::actors::messages::execute::Failure;
 use crate::actors::router::Router;
 use crate::actors::thread::Thread;
 use crate::actors::wal_writer::Stop;
@@ -171,8 +170,7 @@ impl CatalogClient {
         let (destination, batch) = (router.route(catalog), query.batch(catalog));
         let outcome = router.execute_for(self.period, destination, batch, Replies::default());
         let replies = match timeout(limit, outcome).await {
-            Ok(Ok(Ok((_, replies)))) => replies,
-            Ok(Ok(Err((_, Failure::Refused(_))))) => return Err(CatalogError::Unavailable),
+            Ok(Ok((_, replies))) => replies,
             _ => return Err(CatalogError::InDoubt),
         };
         match replies.result(0) {

@@ -8,6 +8,7 @@
 //! | Control | Pings, and packets that concern the whole node | The PeerLink |
 //! | Snapshot | Snapshot transfers | The PeerLink |
 //! | Data, one per worker | Requests, raft, commits and pub/sub | The [Peers](super::peer) |
+//! | [Silent](silent) | None. Its end shows that the other process has exited. | A task of the PeerLink |
 //!
 //! The other actors see a link's packets only between its `NodeUp` and its `NodeDown`. So the Peers
 //! get their sockets after `NodeUp`, and `NodeDown` waits until all of them have disconnected.
@@ -23,6 +24,7 @@ mod inbound;
 mod join;
 mod notify;
 mod round_trips;
+mod silent;
 
 use super::drained::run_when_drained;
 use super::interval::run_interval;
@@ -48,7 +50,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::task::{self, Waker};
 use std::time::Duration;
-use tokio::sync::watch;
+use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
 
 pub use crate::actors::messages::link::Address;
@@ -98,6 +100,8 @@ pub struct PeerLink {
     /// The data connections that have arrived before the link is up here, by index, each with its
     /// nonce.
     early: BTreeMap<u16, (u64, Established)>,
+    /// Ends the latest link's silent connection.
+    silent: Option<oneshot::Sender<()>>,
     round_trips: RoundTrips,
     absences: Absences,
     /// The waker of the actor's task. `None` while the connections are being served.
@@ -140,6 +144,7 @@ impl PeerLink {
             attempt: None,
             data_dials: JoinSet::new(),
             early: BTreeMap::new(),
+            silent: None,
             round_trips: RoundTrips::default(),
             absences: Absences::default(),
             waker: None,
@@ -153,9 +158,9 @@ impl PeerLink {
 
     /// Handles a connection that has closed, or closes one after a protocol error.
     fn close(&mut self, stream: StreamId, reason: &Closed) {
-        let (now, in_order) = (self.now_ms(), *reason == Closed::ByPeer);
+        let now = self.now_ms();
         self.connections.remove(&stream);
-        self.link.closed(stream, &reason.to_string(), in_order, now, &mut self.effects);
+        self.link.closed(stream, &reason.to_string(), now, &mut self.effects);
     }
 
     /// Executes the link's pending effects.
@@ -371,6 +376,7 @@ impl Handler<Retire> for PeerLink {
 
     fn handle(&mut self, _: Retire, ctx: &mut Context<Self>) {
         self.is_retired = true;
+        self.dismiss_silent_connection();
         let now = self.now_ms();
         self.link.close(now, &mut self.effects);
         self.apply_effects(ctx);
@@ -434,8 +440,7 @@ impl Handler<DataEvent> for PeerLink {
             DataChange::Stalled => self.link.on_stalled(now),
             DataChange::Recovered => self.link.on_recovered(now, &mut self.effects),
             DataChange::Closed(reason) => {
-                let in_order = reason == Closed::ByPeer;
-                self.link.data_closed(&reason.to_string(), in_order, now, &mut self.effects);
+                self.link.data_closed(&reason.to_string(), now, &mut self.effects);
             }
         }
         self.apply_effects(ctx);

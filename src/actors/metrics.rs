@@ -595,6 +595,7 @@ async fn collect(
         snapshot.misses += report.core.misses;
         snapshot.conflicts += report.core.conflicts;
         snapshot.replay_faults += report.core.replay_faults;
+        snapshot.receipt_bytes += report.core.receipt_bytes;
         snapshot.table_bytes += report.bytes as u64;
         snapshot.memory.log += report.log_bytes;
         snapshot.memory_limit = report.memory_limit as u64;

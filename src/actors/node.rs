@@ -15,7 +15,9 @@ use crate::actors::users::UserStore;
 use crate::actors::wal_writer::{self as disk, WalWriter};
 use crate::net::credentials::LatestCredentials;
 use actix::Addr;
+use futures::future::join_all;
 use quorate_acl::users::UserMap;
+use quorate_base::rules::{Rule, enabled};
 use quorate_cluster::availability::{AvailabilityEvent, AvailabilityReport};
 use quorate_commands::audit::AuditedAction;
 use quorate_console::audit::AuditOutcome;
@@ -31,6 +33,13 @@ use tokio::time::{Instant, sleep};
 /// the delay of their events, and clients that have just been given this node's address.
 const REDIRECT_TIME: Duration = Duration::from_millis(500);
 
+/// How long a stopping node pauses writes around its withdrawal from the Sentinels. On their event,
+/// go-redis closes its connections and resends the unanswered commands, so none may have started.
+const HOLD_TIME: Duration = Duration::from_millis(400);
+
+/// The part of [`HOLD_TIME`] before the withdrawal, in which the running writes finish.
+const QUIESCE_TIME: Duration = Duration::from_millis(150);
+
 /// How long a stopping node waits for clients to read their last replies.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -40,7 +49,7 @@ const HAND_OVER_MAX: Duration = Duration::from_secs(2);
 const HAND_OVER_POLL: Duration = Duration::from_millis(5);
 
 /// The time for which a node keeps running after its handover. Other nodes may have forwarded
-/// commands before they learned of the new leaders, and an exit would leave their outcome unknown.
+/// commands before they learned of the new leaders, and an exit would delay those commands.
 const HAND_OVER_GRACE: Duration = Duration::from_millis(200);
 
 /// The longest wait for the last writes to reach the archive.
@@ -113,16 +122,21 @@ impl Node {
     }
 
     /// Shuts the node down: redirects Sentinel clients, stops accepting clients, transfers
-    /// leaderships, lets each Session reply to the requests it has read, and closes the log. The
-    /// redirection and the transfers are skipped unless other nodes keep running.
+    /// leaderships, notifies the clients that ask for it, lets each Session reply to the requests it
+    /// has read, and closes the log. Nothing is handed over unless other nodes keep running.
     ///
     /// The peer port stays open until the process exits, because peers treat a refused connection
     /// as evidence that the process is gone.
     pub async fn stop(self, cluster_stays_up: bool) {
         let cluster_stays_up = cluster_stays_up && self.router.has_peers();
         self.metrics.do_send(metrics::Stopping);
+        let redirects = cluster_stays_up && self.router.sentinel.is_some();
+        if redirects && enabled(Rule::RedirectionsPauseWrites) {
+            self.router.buckets.iter().for_each(|one| one.do_send(bucket::HoldWrites(HOLD_TIME)));
+            sleep(QUIESCE_TIME).await;
+        }
         self.router.notify_sentinel(AvailabilityEvent::Stopping);
-        if cluster_stays_up && self.router.sentinel.is_some() {
+        if redirects {
             sleep(REDIRECT_TIME).await;
         }
         self.clients.abort();
@@ -132,6 +146,8 @@ impl Node {
             self.router.broadcast(&Packet::Available(AvailabilityReport::default()));
             self.hand_over().await;
             sleep(HAND_OVER_GRACE).await;
+            let buckets = self.router.buckets.iter();
+            join_all(buckets.map(|bucket| bucket.send(bucket::DisconnectClients))).await;
         }
         self.router.buckets.iter().for_each(|bucket| bucket.do_send(bucket::Drain));
         let begun = Instant::now();

@@ -17,27 +17,30 @@
 //! packets are dropped. The Peer retransmits nothing after a reconnect.
 
 mod inbound;
+mod receipts;
 mod requests;
 
 use super::drained::run_when_drained;
 use super::interval::run_interval;
 use crate::actors::dispatch::Dispatch;
 use crate::actors::failpoint::{Failpoint, Point};
-use crate::actors::messages::execute::{Failure, ReplyTo, ServingLease};
+use crate::actors::messages::execute::{ReplyTo, ServingLease};
 use crate::actors::messages::link::{DataChange, DataEvent};
 use crate::actors::messages::peer::{Disconnect, LinkEvent, NewLink, SendPacket, SendPackets};
 use crate::actors::router::Router;
 use crate::net::connection::{Closed, Connection};
 use actix::fut::{ActorFutureExt, WrapFuture};
-use actix::{Actor, ActorContext, Addr, Context, Handler, Message, ResponseActFuture};
-use quorate_base::ids::{NodeId, Now};
+use actix::{
+    Actor, ActorContext, Addr, AsyncContext, Context, Handler, Message, ResponseActFuture,
+};
+use quorate_base::ids::{Incarnation, NodeId, Now};
 use quorate_base::rules::{Rule, enabled};
 use quorate_batch::Batch;
+use quorate_batch::receipt::{DoubtfulBatch, ReceiptLedger, RequestId};
 use quorate_cluster::link::{Epoch, InputState, StallDetector};
 use quorate_txn::protocol::ToPartition;
 use quorate_wire::{Packet, Relayed};
-use requests::fail;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::task;
@@ -68,7 +71,7 @@ pub struct Peer {
     worker: usize,
     setup: PeerSetup,
     router: Option<Arc<Router>>,
-    /// The address to which the Buckets send the replies to the other node's requests.
+    /// This actor's address, to which the Buckets send the replies to the other node's requests.
     own: Option<Arc<Addr<Peer>>>,
     /// The number of the latest link.
     link: u64,
@@ -87,12 +90,17 @@ pub struct Peer {
 
     /// The bytes that this Peer has added to the node's memory counters.
     memory: usize,
+    /// This node's incarnation on the latest link.
+    incarnation: Incarnation,
     /// The id of the last request.
     requests: u64,
     /// The unanswered requests on the latest link, by id.
     pending: BTreeMap<u64, (Batch, ReplyTo)>,
     /// Requests sent on links that have since broken. The other node may still execute them.
-    in_doubt: Vec<(Batch, ReplyTo)>,
+    in_doubt: Vec<(RequestId, Batch, ReplyTo)>,
+    /// The ids of the requests whose receipts are being queried.
+    recovering: BTreeSet<u64>,
+    ledger: ReceiptLedger,
     /// Commit protocol messages received from the other node, batched for delivery to this node's
     /// Buckets and Coordinators.
     dispatch: Dispatch,
@@ -131,9 +139,12 @@ impl Peer {
             lease: watch::channel(Now::default()).1,
 
             memory: 0,
+            incarnation: Incarnation::default(),
             requests: 0,
             pending: BTreeMap::new(),
             in_doubt: Vec::new(),
+            recovering: BTreeSet::new(),
+            ledger: ReceiptLedger::default(),
             dispatch: Dispatch::default(),
         }
     }
@@ -142,8 +153,8 @@ impl Peer {
         !self.connections.is_empty()
     }
 
-    fn on_up(&mut self, NewLink { number, connections, lease }: NewLink) {
-        (self.link, self.lease) = (number, lease);
+    fn on_up(&mut self, NewLink { number, incarnation, connections, lease }: NewLink) {
+        (self.link, self.incarnation, self.lease) = (number, incarnation, lease);
         (self.epoch, self.peer_epoch) = (0, 0);
         let PeerSetup { workers, keepalive, clock, .. } = self.setup;
         for index in (self.worker as u16..connections).step_by(workers) {
@@ -259,6 +270,7 @@ impl Actor for Peer {
     type Context = Context<Self>;
 
     fn started(&mut self, ctx: &mut Context<Self>) {
+        self.own = Some(Arc::new(ctx.address()));
         run_interval(ctx, self.setup.keepalive, |peer, _| peer.tick());
         run_when_drained(ctx, |peer, ctx, task| {
             if let Err(reason) = peer.serve(ctx, task) {
@@ -297,15 +309,15 @@ impl Handler<LinkEvent> for Peer {
             }
             LinkEvent::Suspected => {
                 self.is_suspected = true;
-                self.fail_abandoned();
+                self.recover_abandoned();
             }
             LinkEvent::Trusted(epoch) => (self.is_suspected, self.epoch) = (false, epoch),
             LinkEvent::Busy => self.connections.iter_mut().for_each(|one| one.silence.on_busy()),
             LinkEvent::Revoked(epoch, lease) => (self.peer_epoch, self.lease) = (epoch, lease),
             LinkEvent::Final if !enabled(Rule::LostRequestsAreAnswered) => {}
             LinkEvent::Final => {
-                for (batch, answer) in std::mem::take(&mut self.in_doubt) {
-                    fail(answer, batch, Failure::Unknown(self.other));
+                for (request, batch, answer) in std::mem::take(&mut self.in_doubt) {
+                    self.recover(request, DoubtfulBatch::unanswered(batch), answer);
                 }
             }
         }
@@ -320,8 +332,10 @@ impl Handler<Disconnect> for Peer {
         Box::pin(tokio::task::yield_now().into_actor(self).map(|(), peer, _| {
             peer.drop_connections();
             peer.is_suspected = false;
-            peer.in_doubt.extend(std::mem::take(&mut peer.pending).into_values());
-            peer.fail_abandoned();
+            for (id, (batch, answer)) in std::mem::take(&mut peer.pending) {
+                peer.in_doubt.push((peer.request_id(id), batch, answer));
+            }
+            peer.recover_abandoned();
         }))
     }
 }

@@ -100,6 +100,10 @@ pub struct Router {
     pub archive: watch::Sender<ArchiveStatus>,
     /// Whether the watchdog has found the disk of this node's log stalled.
     pub is_disk_stalled: Arc<AtomicBool>,
+    /// The current `limits.failover_wait` in ms, for the actors that get no settings.
+    pub failover_wait_ms: Arc<AtomicU64>,
+    /// The number of writing batches whose outcome this node has learned from receipts.
+    pub recovered_batches: Arc<AtomicU64>,
     /// The number of times that a partition's route has moved to another leader.
     pub leader_changes: Arc<AtomicU64>,
     /// The Buckets, which are the first destinations. The Peers follow them.
@@ -211,6 +215,8 @@ impl Router {
         place_on_buckets(&placed, &map.schema, buckets.len());
         let WorkerActors { coordinator, locks } = workers[0].clone();
         Arc::new(Router {
+            failover_wait_ms: Arc::new((config.limits.failover_wait.as_millis() as u64).into()),
+            recovered_batches: Arc::default(),
             node,
             topology,
             shared,

@@ -35,7 +35,6 @@ mod migrate;
 mod next;
 mod node_query;
 mod notices;
-mod outcome;
 mod persistence;
 mod programs;
 mod pubsub;

@@ -25,10 +25,10 @@ const OTHER_THREADS: usize = 4;
 /// synced.
 const NODE: usize = 20;
 
-/// Descriptors reserved per peer, besides one data connection per worker: the control and snapshot
-/// connections, their replacements during a reconnect, queued outgoing snapshots, and one incoming
-/// snapshot.
-const PEER: usize = 10;
+/// Descriptors reserved per peer, besides one data connection per worker: the control, snapshot
+/// and silent connections, their replacements during a reconnect, queued outgoing snapshots, and one
+/// incoming snapshot.
+const PEER: usize = 12;
 
 /// Descriptors reserved for unauthenticated connections to the peer port.
 const UNAUTHENTICATED: usize = crate::actors::link::UNAUTHENTICATED_MAX + 1;

@@ -79,6 +79,8 @@ pub(crate) struct ClusterGauges {
     pub matched_at: Option<Millis>,
     /// The number of times that a partition's leadership has moved to another node.
     pub leader_changes: u64,
+    /// The number of forwarded batches whose outcome this node has learned from receipts.
+    pub recovered_batches: u64,
     /// The number of members in each state.
     pub members: Vec<(&'static str, u64)>,
     /// The number of replicas that are being moved, added or removed.
@@ -144,6 +146,10 @@ impl Scrape {
             "Unix time of the oldest complete comparison of a partition led by this node, or 0 if one has had none. Absent if the node leads no compared partition.")?;
         page.one("quorate_leader_changes", counter(cluster.leader_changes),
             "Moves of any partition's leadership to another node, as seen by this node.")?;
+        page.one("quorate_recovered_batches", counter(cluster.recovered_batches),
+            "Forwarded batches of commands whose leader was lost, and whose outcome this node learned from receipts.")?;
+        page.one("quorate_receipts_bytes", gauge(snapshot.receipt_bytes),
+            "Memory of the replies that this node's replicas retain, in case another node queries them after a failure.")?;
         page.by("quorate_members", "state", cluster.members.iter().map(|(state, count)| (*state, gauge(*count))),
             "Members of the cluster. A dead member counts only as dead.")?;
         page.one("quorate_moves_in_progress", gauge(cluster.moves),

@@ -10,6 +10,7 @@ use super::frame::{
 use quorate_base::meter;
 use quorate_base::rules::{Rule, enabled, limit};
 use quorate_consensus::is_heartbeat;
+use quorate_transport::socket::TcpStream;
 use quorate_transport::stream::{DetachedStream, Reader, Stream, Writer};
 use quorate_wire::{Packet, RaftMessages};
 use std::collections::VecDeque;
@@ -86,8 +87,7 @@ impl Established {
 /// The reason why a connection has ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Closed {
-    /// The other side closed it cleanly. That happens whenever its process exits, unless it leaves
-    /// input unread, so the link uses it as evidence that the process is dead.
+    /// The other side closed it cleanly.
     ByPeer,
     /// An I/O error or a protocol violation, as a log message.
     Failed(String),
@@ -106,6 +106,11 @@ impl Connection {
     /// Returns whether the socket has been attached. If not, nothing has been sent.
     pub fn is_attached(&self) -> bool {
         self.socket.is_some()
+    }
+
+    /// Returns the socket, once it is attached.
+    pub fn socket(&self) -> Option<&TcpStream> {
+        self.socket.as_ref().map(|(reader, _)| reader.socket())
     }
 
     /// Returns the number of bytes that wait to be sent.

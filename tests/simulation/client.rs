@@ -4,6 +4,8 @@
 //!   disturbed.
 //! - `documented error`: an error is one that a fault explains, and does not precede the first
 //!   fault.
+//! - `invisible failover`: no request has an unknown outcome while only a minority of the other
+//!   nodes fails.
 //! - `progress`: once the faults are repaired, every client completes a write on its own node.
 
 use crate::connection::Connection;
@@ -369,7 +371,7 @@ impl Client {
     }
 
     async fn exchange(&mut self, requests: &[Request]) -> Checked<Vec<Call>> {
-        let (called, mut output) = (tick(), Vec::new());
+        let (called, sent, mut output) = (tick(), Instant::now(), Vec::new());
         for request in requests {
             trace!(&self.name, "to node {}: {request}", self.node);
             request.commands.iter().for_each(|command| encode_request(command, &mut output));
@@ -391,7 +393,7 @@ impl Client {
                 started.elapsed()
             );
             let outcome = match replies {
-                Some(Ok(replies)) => self.outcome(request, &replies)?,
+                Some(Ok(replies)) => self.outcome(request, &replies, sent)?,
                 Some(Err(error)) if error.kind() == io::ErrorKind::InvalidData => {
                     let detail = format!("{}: {request}: {error}", self.name);
                     return Err(Violation { property: "valid RESP", detail });
@@ -462,12 +464,21 @@ impl Client {
     }
 
     /// Checks the replies to a request, and returns the outcome that the last one reports.
-    fn outcome(&self, request: &Request, replies: &[Value]) -> Checked<Outcome> {
+    fn outcome(&self, request: &Request, replies: &[Value], sent: Instant) -> Checked<Outcome> {
         let mut last = Outcome::Lost;
         for (number, reply) in (1..).zip(replies) {
             if number == replies.len() || reply.is_error() {
                 trace!(&self.name, "from node {}: {}", self.node, show(reply));
             }
+            let is_lost_leader =
+                matches!(reply, Value::Error(error) if error.contains("the leader of partition"));
+            ensure!(
+                !is_lost_leader || !self.context.must_hide_failures(self.node, sent),
+                "invisible failover",
+                "{}: {request} returned {reply:?} on node {}",
+                self.name,
+                self.node
+            );
             // Contention alone can abort a transaction, but must not make a wait time out.
             let is_contention =
                 matches!(reply, Value::Error(error) if error.contains("repeated lock conflicts"));

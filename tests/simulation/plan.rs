@@ -179,6 +179,15 @@ impl Plan {
         self.faults.iter().any(|fault| fault.kind == kind)
     }
 
+    /// Returns the number of failed nodes that every table survives with its receipts, or `None` if
+    /// a table has no receipts or may lose replicas.
+    pub fn tolerated_failures(&self) -> Option<usize> {
+        let classes = parse(&self.yaml).classes();
+        let is_fixed = !self.membership.is_resized && !self.workloads.contains(&Workload::Tables);
+        let fewest = classes.iter().map(|class| usize::from(class.replicas)).min()?;
+        (is_fixed && classes.iter().all(|class| class.uses_raft())).then_some((fewest - 1) / 2)
+    }
+
     /// Returns whether the operator may choose any number of replicas, including one.
     pub fn may_set_replicas(&self) -> bool {
         !self.has_fault(FaultKind::LostDisk) && !self.yaml.contains("index")

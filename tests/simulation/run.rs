@@ -27,6 +27,9 @@ use tokio::sync::watch;
 use tokio::task::spawn_local;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
+/// The time after a fault within which its node has caught up.
+const SETTLING: Duration = Duration::from_secs(4);
+
 /// The time within which all nodes must serve after the last repair.
 pub const RECOVERY_MAX: Duration = Duration::from_secs(60);
 
@@ -107,6 +110,25 @@ impl Context {
     /// Returns the number of nodes that a client may connect to.
     pub fn nodes(&self) -> usize {
         if self.is_running() { self.machines.len() } else { self.final_machines().len() }
+    }
+
+    /// Returns whether a request that `node` has had since `since` must get its true reply, because
+    /// only a minority of the other nodes has failed meanwhile or shortly before.
+    pub fn must_hide_failures(&self, node: u16, since: Instant) -> bool {
+        let since = self.begun.max(since.checked_sub(SETTLING).unwrap_or(self.begun));
+        let window = since - self.begun..self.begun.elapsed();
+        let is_tolerated = |fault: &Fault| match fault.kind {
+            FaultKind::Crash | FaultKind::Restart | FaultKind::Pause | FaultKind::Suspend => true,
+            // These may take effect long after their start.
+            FaultKind::SyncError | FaultKind::LostDisk | FaultKind::FullDisk => {
+                fault.start > window.end
+            }
+            _ => fault.start > window.end || fault.start + fault.length < window.start,
+        };
+        let disturbed = (1..=self.machines.len() as u16).filter(|id| self.is_disturbed(*id, since));
+        self.plan.faults.iter().all(is_tolerated)
+            && !self.is_disturbed(node, since)
+            && self.plan.tolerated_failures().is_some_and(|most| disturbed.count() <= most)
     }
 
     /// Returns whether a request to `node` may fail.

@@ -265,6 +265,12 @@ SealedPartitionsKeepOutcomes,
     /// Followers wait for their leader's lease to expire, unless its process has certainly exited.
     /// A lost link does not prove that.
     LostLinksKeepLeases,
+    /// The end of the silent connection lets the followers elect a leader without a timeout.
+    ExitsAreNoticedAtOnce,
+    /// A stopping node starts no write while the Sentinels redirect its clients.
+    RedirectionsPauseWrites,
+    /// A push message waits until all pages of a long reply have been written.
+    PushesWaitForPages,
     /// A node sends its current subscriptions to a node that reconnects.
     SubscriptionsAreResent,
     /// After a stall, a node starts no request until its peers have answered.
@@ -301,8 +307,34 @@ SealedPartitionsKeepOutcomes,
     ExpiredRequestsAreRejected,
     /// A write that was sent over a lost link gets a reply once its outcome is final.
     LostRequestsAreAnswered,
-    /// A write that was sent over a lost link is never retried, because it may have been executed.
+    /// A write that was sent over a lost link is retried only if its partition has no receipt for it.
     LostWritesAreNotResent,
+    /// A leader logs a receipt with the writes of another node's batch.
+    ForwardedWritesHaveReceipts,
+    /// A write that has waited for a lock gets a receipt of its own.
+    LockWaitersHaveReceipts,
+    /// A long script's receipt is in the entry that commits the script.
+    LongScriptsHaveReceipts,
+    /// A receipt includes the batch's earlier reads, which could otherwise see its writes.
+    ReceiptsIncludeReads,
+    /// A leader answers a query for a receipt only after it has committed a later entry.
+    ReceiptQueriesWaitForTheLog,
+    /// The absence of a receipt proves nothing in a table whose writes may skip the log.
+    OnlyLoggedTablesHaveReceipts,
+    /// The absence of a receipt proves nothing if it may have expired.
+    ExpiredReceiptsProveNothing,
+    /// A snapshot contains the receipts.
+    SnapshotsKeepReceipts,
+    /// An origin does not release the receipts of a request that it may still query.
+    ReleasesSpareOpenRequests,
+    /// A leader rejects the writes of an origin that has too many unreleased receipts.
+    ReceiptsAreBounded,
+    /// A Coordinator releases receipts one by one while a slow transaction holds up its watermark.
+    ReleasesOvertakeSlowTransactions,
+    /// A commit is logged with the replies that its Coordinator may lack.
+    CommitsHaveReceipts,
+    /// A deposed leader redirects the operations whose entries its successor has replaced.
+    ReplacedOperationsAreRetried,
     /// A write with an unknown outcome gets `-UNKNOWN`, never an error that promises it had no
     /// effect.
     LostWritesAreReportedUnknown,

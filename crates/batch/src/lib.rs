@@ -43,6 +43,7 @@
 //! | `pipeline` | The dependencies between pipelined commands |
 //! | [`round`] | Splitting a batch across Buckets or leaders, and merging the replies |
 //! | [`retry`] | How long a command waits for a leader, and when it is resent |
+//! | [`receipt`] | Learning the replies to a batch whose leader was lost |
 //! | [`encoded_ops`] | Decoding the operations in a log entry |
 //! | [`source`] | The interface through which a Lua script reads keys |
 //! | [`refusal`] | The reasons for which a request can fail |
@@ -54,6 +55,7 @@ pub mod encoded_ops;
 pub mod in_flight;
 pub mod machine;
 mod pipeline;
+pub mod receipt;
 pub mod refusal;
 pub mod retry;
 pub mod round;

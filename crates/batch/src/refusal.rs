@@ -13,9 +13,10 @@ pub enum Refusal {
     NotLeader,
     /// The partition has no leader, because a majority of its replicas is unreachable.
     NoLeader(PartitionId),
-    /// The leader lost leadership while the request was in flight. The outcome is unknown.
+    /// The leader was lost while the write was in flight, and no receipt reveals the outcome.
     Unknown(PartitionId),
-    /// The leader lost leadership before the request was committed. The request was not executed.
+    /// The leader was lost while the read was in flight. The read cannot be repeated, because it
+    /// could see a later write of its pipeline whose outcome is unknown.
     LeadershipLost(PartitionId),
     /// The request, or the reply to a read, exceeds the size limit. Nothing was executed.
     TooLong,

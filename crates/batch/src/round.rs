@@ -14,7 +14,6 @@ use crate::machine::{StateMachine, too_long};
 use crate::{Batch, Op, OpHead, OpResult, Replies};
 use quorate_base::ids::PartitionId;
 use quorate_base::rules::{Rule, enabled};
-use quorate_store::tables::Access;
 use std::collections::BTreeMap;
 
 /// Splits a batch by Bucket. `place` returns the Bucket that executes an operation.
@@ -194,26 +193,6 @@ impl<'a> Redirect<'a> {
         let refuse = |index, reply: &mut _| refuse_long::<M>(self.batch.head(index), reply);
         Replies { needed: self.first.needed, ..Replies::gather(parts, refuse) }
     }
-}
-
-/// Returns the replies for a batch whose destination node was lost.
-///
-/// Reads after the last write are marked for redirection. An earlier read cannot be retried,
-/// because it could observe a later write that the node did execute. `unknown` writes the replies
-/// to the earlier reads and to the writes.
-pub fn lost<M: StateMachine>(batch: &Batch, unknown: impl Fn(Access, &mut Vec<u8>)) -> Replies {
-    let mut replies = Replies::default();
-    let writes = |head: OpHead| M::access(head.code) == Access::Write;
-    let after_writes = (0..batch.len()).rfind(|index| writes(batch.head(*index)));
-    let after_writes = after_writes.map_or(0, |last| last + 1);
-    for (index, head) in batch.heads().enumerate() {
-        match index >= after_writes {
-            true => replies.not_leader.push(index as u32),
-            false => unknown(M::access(head.code), &mut replies.bytes),
-        }
-        replies.end();
-    }
-    replies
 }
 
 #[cfg(test)]

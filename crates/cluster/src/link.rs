@@ -44,6 +44,9 @@
 //! ([`Link::is_own_nonce`]), and has a [`StallDetector`] at both ends. All connections of a link
 //! are closed together.
 //!
+//! That node dials the *silent connection* too. It outlives the link, and only reports the exit of
+//! the peer's process ([`Link::on_exit`]).
+//!
 //! **An established link** has a failure detector (`detector`), which decides when the peer is
 //! suspected or lost, and a serving lease (`lease`), which limits the time in which the peer's
 //! requests may be executed. A closed connection also makes the peer lost. Timeouts count *run
@@ -183,8 +186,8 @@ pub enum LinkEffect {
     Ended {
         /// The incarnation that exited.
         incarnation: Incarnation,
-        /// Whether the process also closed its streams itself, which proves that it is dead. See
-        /// `leader_is_dead` in `quorate-consensus`.
+        /// Whether the silent connection has reported the exit too, which proves that the process is
+        /// dead. See `leader_is_dead` in `quorate-consensus`.
         dead: bool,
     },
     /// Persist the peer's latest known incarnation and generation. Emitted before any effect that
@@ -288,9 +291,9 @@ pub struct Link {
     up: Option<Established>,
     /// The peer's most recently linked incarnation, and whether its exit has been reported.
     incarnation: Option<(Incarnation, bool)>,
-    /// Whether the peer closed the last link cleanly. Together with a refused connection, this
-    /// proves that its process is dead.
-    closed_by_peer: bool,
+    /// Whether the last link's silent connection has reported an exit. Together with a refused
+    /// connection, this proves that the peer's process is dead.
+    has_exited: bool,
     /// The backoff after the next failed dial, in ms.
     backoff_ms: u64,
     log_limiter: LogRateLimiter,
@@ -319,7 +322,7 @@ impl Link {
             pending: VecDeque::new(),
             up: None,
             incarnation: None,
-            closed_by_peer: false,
+            has_exited: false,
             backoff_ms: BACKOFF_MS_MIN,
             log_limiter: LogRateLimiter::default(),
             run_time: RunTime::new(ping_interval_ms(suspect_ms)),
@@ -677,10 +680,10 @@ impl Link {
                     let incarnation = *incarnation;
                     // If the peer has dialled again, it is alive.
                     let dead =
-                        self.closed_by_peer && self.accepted.is_none() && self.pending.is_empty();
+                        self.has_exited && self.accepted.is_none() && self.pending.is_empty();
                     effects.push(LinkEffect::Ended { incarnation, dead });
                     // A firewall can also refuse connections. Pending requests are final at once
-                    // only if the process closed its streams itself, and otherwise after an
+                    // only if the process is known to be dead, and otherwise after an
                     // election timeout.
                     if dead {
                         self.finalise_lost_requests(effects);
@@ -878,7 +881,7 @@ impl Link {
             self.finalise_lost_requests(effects);
         }
         self.incarnation = Some((hello.incarnation, false));
-        self.closed_by_peer = false;
+        self.has_exited = false;
         self.up = Some(Established {
             detector: FailureDetector::new(self.suspect_ms, now_ms, self.run_time.at(now_ms)),
             lease: ServingLease::new(claimed_ms, self.suspect_ms),
@@ -927,14 +930,12 @@ impl Link {
         self.suspect_ms / PINGS
     }
 
-    /// Handles a stream that has closed, or must close because of invalid input. `in_order` is true
-    /// if the peer closed it cleanly after its last message. If the stream was not part of an
-    /// established link, the peer is not lost, but the reason is still logged.
+    /// Handles a stream that has closed, or must close because of invalid input. If the stream was
+    /// not part of an established link, the peer is not lost, but the reason is still logged.
     pub fn closed(
         &mut self,
         stream: StreamId,
         reason: &str,
-        in_order: bool,
         now_ms: u64,
         effects: &mut Vec<LinkEffect>,
     ) {
@@ -950,7 +951,6 @@ impl Link {
             effects.push(LinkEffect::Close(stream));
         } else if !self.has(stream) {
         } else if self.is_up() {
-            self.closed_by_peer = in_order;
             self.go_down(reason, now_ms, effects);
         } else if self.dialled_stream() == Some(stream) {
             self.drop_dialled(effects);
@@ -962,16 +962,20 @@ impl Link {
 
     /// Closes an established link because one of its data connections has failed. The arguments are
     /// those of [`Link::closed`].
-    pub fn data_closed(
-        &mut self,
-        reason: &str,
-        in_order: bool,
-        now_ms: u64,
-        effects: &mut Vec<LinkEffect>,
-    ) {
+    pub fn data_closed(&mut self, reason: &str, now_ms: u64, effects: &mut Vec<LinkEffect>) {
         if let Some(stream) = self.control_stream().filter(|_| self.is_up()) {
-            self.closed(stream, reason, in_order, now_ms, effects);
+            self.closed(stream, reason, now_ms, effects);
         }
+    }
+
+    /// Handles the report of the last link's silent connection that the peer's process has exited.
+    /// The next refused dial declares it dead, even if an earlier one has declared it ended.
+    pub fn on_exit(&mut self, now_ms: u64, effects: &mut Vec<LinkEffect>) {
+        self.has_exited = true;
+        if let Some((_, is_reported)) = &mut self.incarnation {
+            *is_reported = false;
+        }
+        self.data_closed("its process has exited", now_ms, effects);
     }
 
     /// Returns the remote address of an incoming stream that is not part of an established link.

@@ -91,6 +91,9 @@ opcodes! {
 
     // The archive
     CUT = 497, READ_LOG = 498, REPLAY = 499, COUNT_KEYS = 500, FENCED_MSET = 501,
+
+    // Receipts
+    QUERY_RECEIPT = 502, RELEASE_RECEIPTS = 503,
 }
 
 /// The opcode that runs a script on a Bucket.

@@ -67,6 +67,8 @@ const CLIENT: &[Spec] = &[
     Spec { name: "list", arity: -2, flags: ADMIN | CLIENT_FLAGS, keys: NO_KEYS, run: Run::Node(client_list),
         doc: doc("2.4.0", "Lists the client connections on this node.", "[TYPE NORMAL | MASTER | REPLICA | PUBSUB] [ID client-id [client-id ...]]"),
         tips: VARYING, ..PLAIN },
+    Spec { name: "maint_notifications", arity: -3, flags: CLIENT_FLAGS | CONNECTION_STATE, keys: NO_KEYS, run: Run::Session(client_maint_notifications),
+        doc: doc("7.4.0", "Asks for a MOVING push message before this node stops or drains. The message names no endpoint, whichever type is requested.", "ON | OFF [MOVING-ENDPOINT-TYPE type]"), ..PLAIN },
     Spec { name: "no-evict", arity: 3, flags: ADMIN | CLIENT_FLAGS | CONNECTION_STATE, keys: NO_KEYS, run: Run::Session(client_no_evict),
         doc: doc("7.0.0", "Exempts the connection from maxmemory-clients, and makes it the last to be closed when memory is short.", "ON | OFF"), ..PLAIN },
     Spec { name: "no-touch", arity: 3, flags: CLIENT_FLAGS | CONNECTION_STATE, keys: NO_KEYS, run: Run::Session(client_no_touch),
@@ -372,6 +374,18 @@ fn client_no_touch(call: SessionCall<'_>, reply: &mut Reply<'_>) -> CommandResul
 fn client_no_evict(call: SessionCall<'_>, reply: &mut Reply<'_>) -> CommandResult {
     let is_on = switch(call.argv.get(2)).ok_or(SYNTAX)?;
     call.client.no_evict = is_on;
+    reply.ok();
+    Ok(())
+}
+
+fn client_maint_notifications(call: SessionCall<'_>, reply: &mut Reply<'_>) -> CommandResult {
+    let argv = call.argv;
+    let is_on = switch(argv.get(2)).ok_or(SYNTAX)?;
+    let has_type = argv.len() == 5 && argv.get(3).eq_ignore_ascii_case(b"moving-endpoint-type");
+    if argv.len() != 3 && !has_type {
+        return Err(SYNTAX);
+    }
+    call.client.accepts_notices = is_on;
     reply.ok();
     Ok(())
 }

@@ -53,7 +53,7 @@
 //! | | Keys of any type | `keys`, `rename`, `sort`, `iteration`, [`object`], [`dump`], [`migrate`], `events` |
 //! | | Coordination | `watch`, `blocking`, `waits`, [`scripts`], [`catalog`], [`pubsub`], [`eventual`] |
 //! | | Connection and server | [`connection`], [`acl`], `server`, [`describe`], `info`, `admin`, `diagnostics`, [`persistence`] |
-//! | | Cluster | `cluster`, `holds`, [`fence`], [`checkpoint`], `seal`, `archive` |
+//! | | Cluster | `cluster`, `holds`, [`fence`], [`checkpoint`], `seal`, `archive`, [`receipts`] |
 //! | Definitions | Specs and handler signatures | `command`, `key_spec`, `properties`, [`client`], [`node_query`], [`written`], `call`, `codes`, [`audit`] |
 //! | | Requests and replies | [`argv`], [`reply`], `error`, [`unsupported`], `float`, `double` |
 //! | | Node state | [`stats`], [`settings`], [`latency`], [`histogram`] |
@@ -92,6 +92,7 @@ mod float;
 pub mod gate;
 pub mod gather;
 mod geo;
+pub mod handover;
 mod hashes;
 pub mod histogram;
 mod holds;
@@ -110,6 +111,7 @@ pub mod plan;
 pub mod pop_run;
 mod properties;
 pub mod pubsub;
+pub mod receipts;
 mod rename;
 pub mod reply;
 pub mod request_plan;

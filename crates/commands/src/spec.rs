@@ -63,11 +63,12 @@ const GROUPS: [&[Spec]; 30] = [
 ];
 
 /// The specs of internal operations, which clients cannot call by name.
-const OPERATIONS: [&[Spec]; 10] = [
+const OPERATIONS: [&[Spec]; 11] = [
     standby::OPERATIONS,
     scripts::OPERATIONS,
     crate::seal::OPERATIONS,
     crate::archive::OPERATIONS,
+    crate::receipts::OPERATIONS,
     effects::OPERATIONS,
     catalog::OPERATIONS,
     waits::OPERATIONS,

@@ -72,11 +72,13 @@ impl Group {
     /// harmful only if the leader's process still serves reads. The caller must have both of these
     /// proofs that it does not:
     ///
-    /// 1. The remote side closed its streams to this node, and all their data was read.
+    /// 1. The kernel of that node closed a direct connection that a live process never closes without
+    ///    notice.
     /// 2. Afterwards, nothing was listening on the address that the process listens on for its
     ///    whole lifetime.
     ///
-    /// Silence, a reset or a timeout is no proof. Neither is a refused connection alone, because a
+    /// Silence, a reset or a timeout is no proof, and nor is a connection that a proxy has closed.
+    /// Neither is a refused connection alone, because a
     /// firewall can refuse on behalf of a live process. Each voter needs its own proof; voters
     /// without one keep their follower leases.
     ///

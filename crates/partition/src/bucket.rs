@@ -39,6 +39,7 @@ mod participation;
 mod partition_set;
 mod pauses;
 pub mod quorum;
+mod receipts;
 mod recovery;
 pub mod replication;
 mod succession;
@@ -160,6 +161,8 @@ pub struct BucketCounts {
     pub conflicts: u64,
     /// Applied mutations that their leader should have refused. See [`crate::replica`].
     pub replay_faults: u64,
+    /// The current size in bytes of the replicas' receipts.
+    pub receipt_bytes: u64,
 }
 
 /// The partitions that one worker thread owns, and the batches that wait on them. It performs no
@@ -258,6 +261,8 @@ impl<M: StateMachine> Bucket<M> {
             counts.misses += tables.counts.misses;
             counts.conflicts += tables.eventual().map_or(0, |copy| copy.conflicts);
         }
+        counts.receipt_bytes =
+            self.partitions().map(|one| one.replica().receipts.bytes() as u64).sum();
         counts.replay_faults = self.partitions().map(|one| one.replica().faults()).sum();
         counts
     }

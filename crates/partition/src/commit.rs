@@ -14,7 +14,6 @@ mod follower_reads;
 mod grants;
 mod outcomes;
 mod polls;
-mod sent_replies;
 mod status_query;
 mod timeouts;
 mod votes;
@@ -22,7 +21,6 @@ mod votes;
 pub(crate) use self::confirmations::Confirmations;
 pub(crate) use self::context::CommitContext;
 pub(crate) use self::follower_reads::{FollowerReads, decline};
-pub(crate) use self::sent_replies::SentReplies;
 pub use self::timeouts::RESOLVE_AFTER_MS;
 pub use self::votes::{PREPARE_LATE_MS, QUEUED_MAX_MS};
 
@@ -36,6 +34,7 @@ use crate::replica::{Applied, Mutation};
 use quorate_base::ids::{PartitionId, Term, TxnId};
 use quorate_base::rules::{Rule, enabled};
 use quorate_batch::machine::StateMachine;
+use quorate_batch::receipt::{ReceiptRelease, RequestId};
 use quorate_consensus::ReadIndexTicket;
 use quorate_txn::protocol::{
     Decide, Decision, Lock, Participants, Prepare, Ticket, ToPartition, TxnStatus,
@@ -108,8 +107,7 @@ impl Leader {
             match cx.local.replica.txns.txn_status(txn) {
                 // The log of a move was closed before the intent's marker was written.
                 Some(TxnStatus::Committed) if !cx.local.kind.has_log() => {
-                    let decision = Decision::Commit;
-                    leader.on_decide(Decide { txn, decision, primary, deciding: false }, cx);
+                    leader.on_decide(Decide::announce(txn, Decision::Commit, primary), cx);
                 }
                 // This replica applied the intent as leader of an earlier term, or was restored
                 // from a snapshot of a replica that did.
@@ -184,6 +182,13 @@ impl Leader {
             // These are for the replica, whether or not it leads.
             ToPartition::FollowerRead(_) => {}
             ToPartition::Busy { txn } => self.locks.mark_busy(txn),
+            ToPartition::Received { txn } => {
+                let RequestId { origin, number } = txn.into();
+                let (numbers, open) = (number..number.saturating_add(1), Default::default());
+                if let Some(log) = cx.local.kind.pipeline_mut() {
+                    log.log_release(&ReceiptRelease { origin, numbers, open });
+                }
+            }
             ToPartition::Prepare(prepare) => self.on_prepare(prepare, ticket, cx),
             ToPartition::Decide(decide) => self.on_decide(decide, cx),
             ToPartition::Confirm { txn, term } => self.on_confirm(txn, term, cx),

@@ -489,6 +489,7 @@ fn to_partition(message: &ToPartition) -> String {
         ToPartition::FollowerRead(follower_read) => {
             format!("read the locked keys of {}", name(follower_read.lock.txn))
         }
+        ToPartition::Received { txn } => format!("the replies of {} have arrived", name(*txn)),
         ToPartition::Busy { txn } => format!("{} is busy", name(*txn)),
         ToPartition::Prepare(prepare) => format!("prepare {}", name(prepare.txn)),
         ToPartition::Confirm { txn, .. } => format!("confirm {}", name(*txn)),

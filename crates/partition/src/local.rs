@@ -50,6 +50,7 @@ use quorate_base::ids::{Incarnation, Millis, NodeId, Now, PartitionId, TableInde
 use quorate_base::rules::{Rule, enabled};
 use quorate_batch::Op;
 use quorate_batch::machine::{Scope, StateMachine, is_repeatable, value_bytes};
+use quorate_batch::receipt::{RECEIPT_FOLLOWS, RequestId, receipt_of};
 use quorate_batch::refusal::Refusal;
 use quorate_consensus::{Committed, LoggedEntry, ReportedTime};
 use quorate_store::tables::Access;
@@ -374,9 +375,21 @@ impl<M: StateMachine> LocalReplica<M> {
             pipeline.sync();
         }
         pipeline.log_transaction(&prepare, timestamp);
+        if txn.node != self.node && !replies.is_empty() && enabled(Rule::CommitsHaveReceipts) {
+            pipeline.log_receipt(txn.into(), |out| out.extend(receipt_of(&replies)));
+        }
         self.hold_events(first_event);
         self.kind.logged().hold(Completion::Executed(txn, Box::new(replies)));
         Ok(())
+    }
+
+    /// Appends the reply to a query for a request's receipt.
+    pub(crate) fn answer_receipt_query(&self, request: RequestId, reply: &mut Vec<u8>) {
+        let Some(receipt) = self.replica.receipt(request) else {
+            return M::refuse(&Refusal::Unknown(self.id), reply);
+        };
+        reply.push(RECEIPT_FOLLOWS);
+        reply.extend_from_slice(receipt);
     }
 
     /// Calls `write`, and records how to undo its changes of the tables.

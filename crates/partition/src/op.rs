@@ -50,10 +50,9 @@ pub(crate) enum OpOutcome {
     Replied(u32),
     /// The operation is a read and was skipped, because too many reply bytes are already buffered.
     Skipped,
-    /// The operation was never proposed, has had no effect, and may be retried at the leader.
+    /// The operation has had no effect, and may be retried at the leader. It was never proposed, or
+    /// another leader has replaced its entry.
     NotLeader,
-    /// The operation has had no effect, because another leader's entry replaced its own.
-    LeadershipLost,
     /// The operation was proposed and may or may not have been executed.
     Unknown,
 }

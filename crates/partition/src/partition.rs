@@ -7,7 +7,7 @@ pub(crate) use self::ready::ReadyOutput;
 
 use crate::backups::BackupTimer;
 use crate::budget::MemoryBudget;
-use crate::commit::{CommitContext, Confirmations, FollowerReads, Leader, SentReplies};
+use crate::commit::{CommitContext, Confirmations, FollowerReads, Leader};
 use crate::comparer::Comparer;
 use crate::effect::PartitionEffect;
 use crate::liveness::Liveness;
@@ -42,9 +42,7 @@ pub struct Partition<M> {
     /// The locks and open transactions of the current term, while this node leads and is ready to
     /// serve.
     leader: Option<Leader>,
-    /// This field and `confirmations` are outside `leader`, because a deposed leader still reports
-    /// on its own entries.
-    sent_replies: SentReplies,
+    /// This field is outside `leader`, because a deposed leader still reports on its own entries.
     confirmations: Confirmations,
     follower_reads: FollowerReads,
     pub(crate) snapshots: Snapshots<M>,
@@ -90,7 +88,6 @@ impl<M: StateMachine> Partition<M> {
         Partition {
             local,
             leader,
-            sent_replies: SentReplies::default(),
             confirmations: Confirmations::default(),
             follower_reads: FollowerReads::default(),
             snapshots: Snapshots::default(),
@@ -383,7 +380,6 @@ impl<M: StateMachine> Partition<M> {
         let local = &mut self.local;
         self.follower_reads.serve(local, now, effects);
         self.confirmations.send(local, effects);
-        self.sent_replies.evict(now.mono, |txn| local.replica.txns.is_reported_finished(txn));
         let (leader, mut cx) = self.split(now, effects);
         let Some(leader) = leader else {
             let timestamp = cx.local.replica.last_timestamp();
@@ -476,7 +472,7 @@ impl<M: StateMachine> Partition<M> {
         now: Now,
         effects: &'a mut Vec<PartitionEffect>,
     ) -> (Option<&'a mut Leader>, CommitContext<'a, M>) {
-        let Partition { local, leader, sent_replies, confirmations, .. } = self;
-        (leader.as_mut(), CommitContext { local, sent_replies, confirmations, now, effects })
+        let Partition { local, leader, confirmations, .. } = self;
+        (leader.as_mut(), CommitContext { local, confirmations, now, effects })
     }
 }

@@ -7,7 +7,7 @@
 //! possible results:
 //!
 //! - Index 7 commits with term 3: the mutations take effect.
-//! - Index 7 commits with another term: the mutations have definitely had no effect.
+//! - Another term commits an index up to 7: the mutations have had no effect, and are retried.
 //! - The leader is deposed, and observes neither before a timeout: the outcome is unknown.
 //!
 //! Transaction outcomes that the leader has already acted on are logged as *markers*. No client
@@ -19,6 +19,7 @@ use crate::record::{EntryWriter, OutcomeMarker};
 use crate::replica::Mutation;
 use quorate_base::ids::{Millis, Now, PartitionId, TxnId};
 use quorate_base::rules::{Rule, enabled, limit};
+use quorate_batch::receipt::{ReceiptRelease, RequestId};
 use quorate_batch::{Op, Replies};
 use quorate_cluster::comparison::Comparison;
 use quorate_consensus::{Group, Output, Position, ReadIndexTicket, ReplicaId};
@@ -27,8 +28,8 @@ use quorate_store::tables::{Savepoint, Tables};
 use quorate_txn::protocol::{Decide, Prepare};
 use std::collections::{BTreeMap, VecDeque};
 
-/// The time in ms after a proposal at which a deposed leader stops waiting for the entry and
-/// reports an unknown outcome.
+/// The time in ms for which a deposed leader waits to learn the fate of its entries. It then reports
+/// an unknown outcome.
 pub(crate) const UNKNOWN_AFTER_MS: u64 = 3_000;
 
 /// The size in bytes of the undo log above which the open entry is not proposed until the earlier
@@ -55,6 +56,8 @@ pub(crate) enum Completion {
     Release(OpWaiter, u32),
     /// Delivers the reply of an operation that runs when its entry is applied.
     Reply(OpWaiter),
+    /// Answers a query for a request's receipt.
+    Receipt(OpWaiter, Box<RequestId>),
     /// Sends the replies of a single-partition transaction that the leader has executed.
     Executed(TxnId, Box<Replies>),
     /// Sends the vote on a prepared transaction part.
@@ -96,7 +99,7 @@ impl Completion {
     pub(crate) fn waiters(&self) -> impl Iterator<Item = OpWaiter> {
         let run = match *self {
             Completion::Release(first, count) => Some((first, count)),
-            Completion::Reply(waiter) => Some((waiter, 1)),
+            Completion::Reply(waiter) | Completion::Receipt(waiter, _) => Some((waiter, 1)),
             _ => None,
         };
         run.into_iter().flat_map(|(first, count)| {
@@ -109,7 +112,6 @@ impl Completion {
 #[derive(Debug)]
 pub(crate) struct ProposedEntry {
     position: Position,
-    since: u64,
     pub(crate) completions: Completions,
     pub(crate) markers: Vec<OutcomeMarker>,
     /// The keyspace events of the entry's writes.
@@ -122,14 +124,9 @@ pub(crate) struct ProposedEntry {
 }
 
 impl ProposedEntry {
-    fn new(
-        position: Position,
-        since: u64,
-        completions: Completions,
-        markers: Vec<OutcomeMarker>,
-    ) -> Self {
+    fn new(position: Position, completions: Completions, markers: Vec<OutcomeMarker>) -> Self {
         let (events, executed) = (Vec::new(), None);
-        ProposedEntry { position, since, completions, markers, events, executed, rejected: 0 }
+        ProposedEntry { position, completions, markers, events, executed, rejected: 0 }
     }
 
     /// Gives the entry's single operations an outcome other than a reply.
@@ -178,6 +175,8 @@ pub struct ProposalPipeline {
     /// Whether this node is the leader and is ready to serve: it has applied all entries of earlier
     /// terms and initialised its clock.
     leads: bool,
+    /// The monotonic time in ms at which this replica last stopped leading.
+    deposed_at: u64,
     /// The latest read index request that a quorum has confirmed.
     confirmed: Option<ReadIndexTicket>,
     /// The batch whose operation has most recently had to wait. Its later operations must wait too,
@@ -223,6 +222,7 @@ impl ProposalPipeline {
             proposed: 0,
             resolved: 0,
             leads: false,
+            deposed_at: 0,
             confirmed: None,
             batch: None,
             finishing: BTreeMap::new(),
@@ -325,6 +325,20 @@ impl ProposalPipeline {
         self.writer.set_time(timestamp);
         self.writer.executed(prepare);
         self.finishing.insert(TxnId { attempt: 0, ..prepare.txn }, self.proposed + 1);
+    }
+
+    /// Adds replies to a request's receipt in the open entry. `put_replies` writes them.
+    pub(crate) fn log_receipt(
+        &mut self,
+        request: RequestId,
+        put_replies: impl FnOnce(&mut Vec<u8>),
+    ) {
+        self.writer.receipt(request, put_replies);
+    }
+
+    /// Adds the removal of receipts to the open entry.
+    pub(crate) fn log_release(&mut self, release: &ReceiptRelease) {
+        self.writer.release(release);
     }
 
     /// Returns whether an uncommitted mutation may finish an attempt of this transaction.
@@ -437,7 +451,7 @@ impl ProposalPipeline {
     }
 
     /// Proposes an entry that contains only the queued markers.
-    fn propose_markers(&mut self, timestamp: Millis, mono: u64) {
+    fn propose_markers(&mut self, timestamp: Millis) {
         self.marker_ticks = 0;
         if self.markers.is_empty() || !self.leads {
             return;
@@ -445,7 +459,7 @@ impl ProposalPipeline {
         let entry = self.writer.markers_only(&self.markers, timestamp);
         if let Some(position) = self.group.propose(entry) {
             let (completions, markers) = (Completions::new(), std::mem::take(&mut self.markers));
-            self.in_flight.push_back(ProposedEntry::new(position, mono, completions, markers));
+            self.in_flight.push_back(ProposedEntry::new(position, completions, markers));
             self.unresolved = Some(position);
         }
     }
@@ -493,9 +507,8 @@ impl ProposalPipeline {
             self.transferee = Some(transferee);
             return true;
         }
-        // No timestamp is needed: a commit runs at the timestamp of its prepare, and no client is
-        // waiting.
-        self.propose_markers(Millis(0), 0);
+        // No timestamp is needed: a commit runs at the timestamp of its prepare.
+        self.propose_markers(Millis(0));
         self.group.transfer(transferee)
     }
 
@@ -528,19 +541,14 @@ impl ProposalPipeline {
     /// Proposes the open entry to raft, with the queued outcome markers first. If there is no open
     /// entry, proposes any overdue markers alone. If raft rejects the entry, undoes its writes in
     /// `tables` and returns its completions.
-    pub(crate) fn propose_entry(
-        &mut self,
-        tables: &mut Tables,
-        timestamp: Millis,
-        mono: u64,
-    ) -> Completions {
+    pub(crate) fn propose_entry(&mut self, tables: &mut Tables, timestamp: Millis) -> Completions {
         self.is_undo_large = tables.undo.bytes() > limit(UNDO_BYTES_MAX, 1 << 10);
         if self.must_wait() {
             return Completions::new();
         }
         if self.writer.is_empty() {
             if self.markers_are_due() {
-                self.propose_markers(timestamp, mono);
+                self.propose_markers(timestamp);
             }
             return Completions::new();
         }
@@ -563,7 +571,7 @@ impl ProposalPipeline {
         };
         self.savepoint = tables.undo.savepoint();
         let executed = tables.eventual().is_none().then_some(self.savepoint);
-        let entry = ProposedEntry::new(position, mono, completions, markers);
+        let entry = ProposedEntry::new(position, completions, markers);
         self.in_flight.push_back(ProposedEntry { events, executed, ..entry });
         self.unresolved = Some(position);
         if let Some(transferee) = transferee {
@@ -601,15 +609,21 @@ impl ProposalPipeline {
     ) -> Option<ProposedEntry> {
         self.unresolved.take_if(|last| last.index <= committed.index || last.term < committed.term);
         let mut own = None;
-        while let Some(entry) =
-            self.in_flight.pop_front_if(|entry| entry.position.index <= committed.index)
-        {
+        // Terms never decrease along a log, so an entry cannot follow one of a later term.
+        let is_decided = |ProposedEntry { position, .. }: &mut ProposedEntry| {
+            position.index <= committed.index || position.term < committed.term
+        };
+        while let Some(entry) = self.in_flight.pop_front_if(is_decided) {
             self.resolved += entry.rejected;
             if entry.position == committed {
                 own = Some(entry);
             } else {
                 self.resolved += entry.completions.len() as u64;
-                entry.fail(OpOutcome::LeadershipLost, outcomes);
+                let is_retried = enabled(Rule::ReplacedOperationsAreRetried);
+                entry.fail(
+                    if is_retried { OpOutcome::NotLeader } else { OpOutcome::Unknown },
+                    outcomes,
+                );
             }
         }
         own
@@ -645,10 +659,9 @@ impl ProposalPipeline {
     #[inline]
     pub(crate) fn end_cycle(&mut self, mono: u64, outcomes: &mut Vec<(OpWaiter, OpOutcome)>) {
         // The group may commit nothing for a long time, or may never commit an entry at this index.
-        let is_late =
-            |entry: &mut ProposedEntry| entry.since.saturating_add(UNKNOWN_AFTER_MS) <= mono;
         while !self.leads
-            && let Some(entry) = self.in_flight.pop_front_if(is_late)
+            && let Some(entry) =
+                self.in_flight.pop_front_if(|_| self.deposed_at + UNKNOWN_AFTER_MS <= mono)
         {
             self.resolved += entry.completions.len() as u64 + entry.rejected;
             entry.fail(OpOutcome::Unknown, outcomes);
@@ -667,7 +680,7 @@ impl ProposalPipeline {
     ) {
         (self.leads, self.savepoint) = (true, savepoint);
         for entry in self.in_flight.drain(..) {
-            entry.fail(OpOutcome::LeadershipLost, outcomes);
+            entry.fail(OpOutcome::NotLeader, outcomes);
         }
         (self.proposed, self.resolved, self.settling) = (0, 0, 0);
         self.confirmed = None;
@@ -675,8 +688,8 @@ impl ProposalPipeline {
     }
 
     /// Discards the open entry after the loss of leadership, and returns its completions.
-    pub(crate) fn step_down(&mut self) -> Completions {
-        (self.leads, self.transferee) = (false, None);
+    pub(crate) fn step_down(&mut self, mono: u64) -> Completions {
+        (self.leads, self.deposed_at, self.transferee) = (false, mono, None);
         self.writer = EntryWriter::new();
         self.markers.clear();
         self.events.clear();

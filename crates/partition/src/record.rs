@@ -29,6 +29,7 @@
 use bytes::Bytes;
 use quorate_base::ids::{Incarnation, Millis, NodeId, PartitionId, ReplicaId, TableIndex, TxnId};
 use quorate_batch::encoded_ops::{EncodedOps, OPS_HEADER_BYTES};
+use quorate_batch::receipt::{ReceiptRelease, RequestId};
 use quorate_batch::{END_BYTES, HEAD_BYTES, Op, put_end, put_head};
 use quorate_cluster::comparison::Comparison;
 use quorate_consensus::Arena;
@@ -61,6 +62,8 @@ pub struct OutcomeMarker {
     /// The participants that may retain this commit for this partition. They receive a confirmation
     /// once the marker is logged. This field is not encoded.
     pub confirm_to: Participants,
+    /// The replies that the Coordinator may lack, or nothing. They get a section of their own.
+    pub receipt: Vec<u8>,
 }
 
 /// The encoded outcome markers of an entry.
@@ -93,6 +96,8 @@ enum SectionKind {
     Stage = 15,
     ApplyStaged = 16,
     DiscardStaged = 17,
+    Receipt = 18,
+    Release = 19,
 }
 
 /// A builder that collects mutations for the next entry. It is reusable: [`EntryWriter::take`]
@@ -265,6 +270,19 @@ impl EntryWriter {
         self.section(SectionKind::DiscardStaged, |_| {});
     }
 
+    /// Appends replies to a request's [receipt](quorate_batch::receipt). `put_replies` writes them.
+    pub fn receipt(&mut self, request: RequestId, put_replies: impl FnOnce(&mut Vec<u8>)) {
+        self.section(SectionKind::Receipt, |out| {
+            request.encode(out);
+            put_replies(out);
+        });
+    }
+
+    /// Appends the removal of receipts.
+    pub fn release(&mut self, release: &ReceiptRelease) {
+        self.section(SectionKind::Release, |out| release.encode(out));
+    }
+
     /// Requires the open entry to be synced before it is acknowledged.
     pub fn sync(&mut self) {
         self.synced = true;
@@ -281,7 +299,15 @@ impl EntryWriter {
     pub fn take_with_markers(&mut self, markers: &[OutcomeMarker], timestamp: Millis) -> Bytes {
         let timestamp = self.times.take().map_or(timestamp, |(first, _)| first);
         let markers_bytes = markers.len() * MARKER_BYTES;
-        let section_bytes = if markers.is_empty() { 0 } else { SECTION_BYTES + markers_bytes };
+        let with_receipts = || markers.iter().filter(|mark| !mark.receipt.is_empty());
+        let receipt_bytes = |mark: &OutcomeMarker| RequestId::BYTES + mark.receipt.len();
+        let section_bytes = match markers.is_empty() {
+            true => 0,
+            false => {
+                let receipts = with_receipts().map(|mark| SECTION_BYTES + receipt_bytes(mark));
+                SECTION_BYTES + markers_bytes + receipts.sum::<usize>()
+            }
+        };
         let synced = std::mem::take(&mut self.synced) || markers.iter().any(|mark| mark.synced);
         let mut arena = std::mem::take(&mut self.arena);
         let entry = arena.build(self.bytes() + section_bytes, |entry| {
@@ -291,6 +317,12 @@ impl EntryWriter {
                 entry.push(SectionKind::CommitMarkers as u8);
                 entry.extend_from_slice(&(markers_bytes as u32).to_le_bytes());
                 markers.iter().for_each(|mark| put_outcome(entry, mark.txn, mark.decision));
+                for mark in with_receipts() {
+                    entry.push(SectionKind::Receipt as u8);
+                    entry.extend_from_slice(&(receipt_bytes(mark) as u32).to_le_bytes());
+                    RequestId::from(mark.txn).encode(entry);
+                    entry.extend_from_slice(&mark.receipt);
+                }
             }
             entry.extend_from_slice(&self.sections);
             self.close_runs_into(entry);
@@ -385,6 +417,10 @@ pub enum Section<'a> {
     ApplyStaged,
     /// The removal of the staged chunks.
     DiscardStaged,
+    /// Replies to a request, for [`quorate_batch::receipt::read_replies`].
+    Receipt(RequestId, &'a [u8]),
+    /// The removal of receipts.
+    Release(Box<ReceiptRelease>),
 }
 
 impl<'a> Entry<'a> {
@@ -468,6 +504,11 @@ impl<'a> Entry<'a> {
             }
             kind if kind == SectionKind::DiscardStaged as u8 => {
                 content.is_empty().then_some(Section::DiscardStaged)
+            }
+            kind if kind == SectionKind::Receipt as u8 => RequestId::decode(content)
+                .map(|(request, replies)| Section::Receipt(request, replies)),
+            kind if kind == SectionKind::Release as u8 => {
+                ReceiptRelease::decode(content).map(|release| Section::Release(Box::new(release)))
             }
             kind => return Err(damaged(&format!("unknown section kind {kind}"))),
         };

@@ -1,5 +1,5 @@
-//! The replicated state machine of a partition: its tables, prepared transactions, outcomes and
-//! [staged writes](StagedWrites).
+//! The replicated state machine of a partition: its tables, prepared transactions, outcomes,
+//! [receipts](Receipts) and [staged writes](StagedWrites).
 //!
 //! An [`Engine`] runs the operations, and a [`TxnTable`] tracks the transactions. [`Replica`]
 //! applies the log to both.
@@ -38,6 +38,7 @@ mod intents;
 mod locked;
 mod outcomes;
 mod prepares;
+mod receipts;
 mod staged;
 mod state;
 mod txn_table;
@@ -47,6 +48,7 @@ pub use self::inheritance::Inheritance;
 pub use self::intents::Intent;
 pub(crate) use self::outcomes::Outcome;
 pub use self::outcomes::Outcomes;
+pub use self::receipts::Receipts;
 pub use self::staged::StagedWrites;
 pub(crate) use self::state::{MAGIC, SnapshotHead, VERSION};
 pub use self::txn_table::TxnTable;
@@ -61,6 +63,7 @@ use quorate_base::ids::{
 use quorate_base::meter;
 use quorate_base::rules::{Rule, enabled, skips_replay};
 use quorate_batch::machine::{CommittedWrite, StateMachine, too_long};
+use quorate_batch::receipt::{RequestId, RequestOrigin};
 use quorate_batch::refusal::Refusal;
 use quorate_batch::{BatchRef, Layout, Op, Replies};
 use quorate_cluster::comparison::Comparison;
@@ -190,6 +193,8 @@ pub struct Replica<M> {
     pub txns: TxnTable,
     /// The writes of a long script that are logged but not applied yet.
     pub staged: StagedWrites,
+    /// The replies that other nodes may query after a failure.
+    pub receipts: Receipts,
     /// The state of the comparison with the other replicas, as the leader has logged it.
     pub comparison: Box<Comparison>,
     /// The number of comparison rounds that had begun in the snapshot that was loaded, if any.
@@ -218,6 +223,7 @@ impl<M: StateMachine> Replica<M> {
             engine: Engine::new(hasher),
             txns: TxnTable::new(hasher),
             staged: StagedWrites::default(),
+            receipts: Receipts::default(),
             comparison: Box::default(),
             loaded_in_round: None,
             timestamp: Millis(0),
@@ -272,6 +278,14 @@ impl<M: StateMachine> Replica<M> {
         self.engine.run(op, timestamp, reply);
     }
 
+    /// Returns a request's receipt, which is empty if the request has logged nothing here. Returns
+    /// `None` if the replica may have dropped a receipt.
+    pub(crate) fn receipt(&self, request: RequestId) -> Option<&[u8]> {
+        let RequestOrigin { node, incarnation, .. } = request.origin;
+        let is_current = self.txns.incarnation_of(node) <= Some(incarnation);
+        self.receipts.find(request).filter(|_| is_current)
+    }
+
     /// Returns the clients that are blocked on keys.
     pub fn waiters_mut(&mut self) -> &mut Waiters {
         &mut self.engine.tables.observers.waiters
@@ -321,6 +335,7 @@ impl<M: StateMachine> Replica<M> {
         let mut entry = Entry::read(entry)?;
         answers.clear();
         self.timestamp = self.timestamp.max(entry.timestamp());
+        self.receipts.expire(self.timestamp);
         let mut is_final = false;
         loop {
             let (at, timestamp) = (entry.at(), self.timestamp);
@@ -355,6 +370,8 @@ impl<M: StateMachine> Replica<M> {
                     if !M::knows_all(ops.heads(0, ops.len())) {
                         return Err(DamagedAt::new(at, "unknown operation"));
                     }
+                    let watermark = TxnId { sequence: part.head.done_below, ..part.head.txn };
+                    self.receipts.release_below(watermark.into());
                     if is_final {
                         if !has_executed {
                             if !self.txns.intents().is_empty()
@@ -396,6 +413,14 @@ impl<M: StateMachine> Replica<M> {
                     let pushed = self.staged.push_checked::<M>(chunk);
                     pushed.map_err(|problem| DamagedAt::new(at, problem))?;
                     answers.applied.push(Applied::Done);
+                    continue;
+                }
+                Section::Receipt(request, replies) => {
+                    self.receipts.insert(request, replies, timestamp);
+                    continue;
+                }
+                Section::Release(release) => {
+                    self.receipts.release(&release);
                     continue;
                 }
                 Section::ApplyStaged => Mutation::ApplyStaged,
@@ -524,6 +549,7 @@ impl<M: StateMachine> Replica<M> {
             }
             Mutation::Began(node, incarnation) => {
                 self.txns.finished.begin(node, incarnation);
+                self.receipts.begin(node, incarnation);
                 Applied::Done
             }
             Mutation::Stage(chunk) => {

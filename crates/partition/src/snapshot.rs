@@ -4,10 +4,10 @@
 //! written while the replica keeps running (see [`quorate_store::table`]) and is read back in
 //! chunks of any size ([`Restorer`]). Besides the *items* (keys with their values), it contains the
 //! prepared transactions (*intents*), the commits that other participants may still query
-//! (*outcomes*) and the finished transactions.
+//! (*outcomes*), the finished transactions and the [receipts](crate::replica::Receipts).
 //!
 //! ```text
-//! | "QRSN" | version | head | intents | outcomes | finished | watermark | items, pages | end |
+//! | "QRSN" | version | head | intents | outcomes | finished | receipts | watermark | items | end |
 //! ```
 //!
 //! Each part after the version consists of blocks (see [`pages`]). Large values continue in
@@ -222,6 +222,7 @@ impl<M: StateMachine> Restorer<M> {
             BlockKind::Outcome => self.on_state(|replica| replica.txns.restore_outcome(content)),
             BlockKind::Watermark => self.on_state(|replica| replica.restore_progress(content)),
             BlockKind::Staged => self.on_state(|replica| replica.restore_chunk(content)),
+            BlockKind::Receipts => self.on_state(|replica| replica.receipts.restore(content)),
             BlockKind::FinishedTxns => {
                 self.on_state(|replica| replica.txns.restore_finished(content))
             }

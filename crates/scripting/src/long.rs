@@ -35,7 +35,8 @@ use quorate_batch::{Batch, Op, OpHead, OpResult, Replies};
 use quorate_commands::Redis;
 use quorate_commands::reply::Reply;
 use quorate_partition::bucket::{
-    Bucket, CommitStatus, Executed, LongCommit, LongScript, Outbox, ScriptEffects, ScriptStatus,
+    Bucket, CommitStatus, Executed, LongCommit, LongScript, Outbox, Parked, ScriptEffects,
+    ScriptStatus,
 };
 use quorate_store::key_state::HeldValue;
 use quorate_store::tables::KeyRef;
@@ -213,6 +214,11 @@ impl LongRun {
     /// turn, which may reuse their slots.
     pub fn resume_table_reads(&self, bucket: &mut Bucket<Redis>, now: Now, out: &mut Outbox) {
         bucket.resume_table_reads(&self.program.keys.borrow(), now, out);
+    }
+
+    /// Returns the program's request, once a turn has proposed its commit.
+    pub fn parked(&self) -> Option<Parked> {
+        self.commit.as_ref()?.0.parked()
     }
 
     /// Takes one turn: enforces the limits, and runs a slice or a step of the commit.

@@ -389,7 +389,7 @@ impl World {
         for id in (0..PARTITIONS).filter(|id| id % DATA == node) {
             let id = PartitionId(id as u32);
             let decision = Decision::Abort;
-            let decide = Decide { txn, decision, primary: id, deciding: false };
+            let decide = Decide::announce(txn, decision, id);
             let message = Message::Partition(id, ToPartition::Decide(decide));
             self.send(Actor::Locks(node), self.home(node, id), message);
         }

@@ -99,6 +99,8 @@ pub enum BlockKind {
     Watermark = 8,
     /// A chunk of a long script's writes that is logged but not applied.
     Staged = 9,
+    /// The receipts of one origin.
+    Receipts = 10,
 }
 
 impl BlockKind {
@@ -114,6 +116,7 @@ impl BlockKind {
             BlockKind::Page,
             BlockKind::Watermark,
             BlockKind::Staged,
+            BlockKind::Receipts,
         ];
         kinds.into_iter().find(|kind| *kind as u8 == byte)
     }

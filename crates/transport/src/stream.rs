@@ -119,6 +119,11 @@ impl Reader {
         self.tls.is_some()
     }
 
+    /// Returns the socket, for its addresses and options.
+    pub fn socket(&self) -> &TcpStream {
+        self.socket.as_ref()
+    }
+
     /// Polls until a read would not block. Yields `true` if data is available, or `false` at the
     /// end of the stream.
     ///

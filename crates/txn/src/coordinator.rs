@@ -564,7 +564,7 @@ impl<M: StateMachine> Transactions<M> {
     }
 
     fn request_decision(&self, txn: TxnId, primary: PartitionId, effects: &mut Vec<TxnEffect>) {
-        let decide = Decide { txn, decision: Decision::Commit, primary, deciding: true };
+        let decide = Decide { deciding: true, ..Decide::announce(txn, Decision::Commit, primary) };
         effects.push(TxnEffect::Partition(primary, ToPartition::Decide(decide)));
     }
 
@@ -858,7 +858,7 @@ impl<M: StateMachine> Transactions<M> {
         let primary = txn.primary;
         let others = txn.request.parts.iter().map(|(id, _)| *id).filter(|id| *id != primary);
         for partition in others {
-            let decide = Decide { txn: id, decision, primary, deciding: false };
+            let decide = Decide::announce(id, decision, primary);
             effects.push(TxnEffect::Partition(partition, ToPartition::Decide(decide)));
         }
         if self.committed.len() >= COMMITS_REMEMBERED {
@@ -1001,7 +1001,7 @@ impl Txn {
     /// Sends the attempt's outcome to all participants.
     fn broadcast_decision(&self, decision: Decision, effects: &mut Vec<TxnEffect>) {
         for (partition, _) in &self.request.parts {
-            let decide = Decide { txn: self.id, decision, primary: self.primary, deciding: false };
+            let decide = Decide::announce(self.id, decision, self.primary);
             effects.push(TxnEffect::Partition(*partition, ToPartition::Decide(decide)));
         }
     }

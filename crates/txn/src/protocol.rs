@@ -147,6 +147,12 @@ pub enum ToPartition {
         /// The transaction of the script.
         txn: TxnId,
     },
+    /// From the Coordinator: it has the replies of a committed transaction, so their receipt may go.
+    /// Small receipts normally wait for the watermark of the next prepare instead.
+    Received {
+        /// The transaction whose replies have arrived.
+        txn: TxnId,
+    },
     /// Takes any missing locks and logs the intent. The response is [`ToCoordinator::Voted`].
     ///
     /// A prepare is sent once per attempt, to one node. If that node rejects it, the prepare is in
@@ -252,20 +258,15 @@ impl ToPartition {
             ToPartition::Poll { txn, requester } => {
                 (requester?, ToPartition::Polled { txn, from: deleted, status: TxnStatus::Aborted })
             }
-            ToPartition::Resolve { txn, requester, .. } => (
-                requester,
-                ToPartition::Decide(Decide {
-                    txn,
-                    decision: Decision::Abort,
-                    primary: deleted,
-                    deciding: false,
-                }),
-            ),
+            ToPartition::Resolve { txn, requester, .. } => {
+                (requester, ToPartition::Decide(Decide::announce(txn, Decision::Abort, deleted)))
+            }
             ToPartition::Decide(Decide {
                 txn,
                 decision: Decision::Commit,
                 primary,
                 deciding: false,
+                ..
             }) => (
                 primary,
                 ToPartition::Applied { watermarks: Vec::new(), txns: vec![txn], from: deleted },
@@ -317,6 +318,7 @@ impl ToPartition {
                 | ToPartition::Extend(..)
                 | ToPartition::FollowerRead(_)
                 | ToPartition::Busy { .. }
+                | ToPartition::Received { .. }
                 | ToPartition::Prepare(_)
                 | ToPartition::Confirm { .. }
                 | ToPartition::Lost { .. }
@@ -493,6 +495,16 @@ pub struct Decide {
     /// Whether the receiver, which is then the primary, must make the decision and respond with
     /// [`ToCoordinator::Decided`].
     pub deciding: bool,
+    /// Whether a partition has found the outcome, instead of the Coordinator. The Coordinator may
+    /// then lack the receiver's replies, which must be logged with a commit.
+    pub is_recovered: bool,
+}
+
+impl Decide {
+    /// Returns the announcement of an outcome for which the Coordinator needs no replies.
+    pub fn announce(txn: TxnId, decision: Decision, primary: PartitionId) -> Decide {
+        Decide { txn, decision, primary, deciding: false, is_recovered: false }
+    }
 }
 
 /// A message to a Coordinator.

@@ -25,8 +25,9 @@ pub use self::raft::{RaftMessage, RaftMessages};
 use quorate_acl::lease::UsersGossip;
 use quorate_base::error::InvalidMessage;
 
+use core::net::SocketAddr;
 use quorate_base::ids::{
-    AnnouncedReplica, ClusterId, ClusterIdState, NodeId, PartitionId, TABLES, Term,
+    AnnouncedReplica, ClusterId, ClusterIdState, Incarnation, NodeId, PartitionId, TABLES, Term,
 };
 use quorate_base::node::Node;
 use quorate_batch::refusal::Refusal;
@@ -65,8 +66,11 @@ pub enum Packet {
     Formed,
     /// Operations for partitions that the receiver serves.
     Execute {
-        /// The id of the request on this connection.
+        /// The number of the request among those that one worker thread of the sender has sent to
+        /// the receiver.
         id: u64,
+        /// The sender's incarnation, which completes the identity of the request's receipts.
+        incarnation: Incarnation,
         /// The sender's epoch. A ping with a later one revokes the request.
         epoch: Epoch,
         /// The operations.
@@ -214,6 +218,14 @@ pub enum Packet {
     Paused(u64),
     /// A `CLUSTER TRANSFER` on the sender has made this node the partition's preferred leader.
     Preferred(PartitionId, NodeId),
+    /// The addresses of a silent connection as the sender sees them. They show the receiver whether
+    /// a proxy is in between.
+    Endpoints {
+        /// The sender's end.
+        local: SocketAddr,
+        /// The other end.
+        remote: SocketAddr,
+    },
 }
 
 /// A node's request to be listed in the cluster map.
@@ -253,8 +265,13 @@ pub struct Attach {
     /// identity.
     pub nonce: u64,
     /// The index of the connection. On each node, this index modulo the number of workers is the
-    /// worker that serves the connection.
+    /// worker that serves the connection. [`Attach::SILENT`] is no data connection.
     pub index: u16,
+}
+
+impl Attach {
+    /// The index of the silent connection, whose end reports that a process has exited.
+    pub const SILENT: u16 = u16::MAX;
 }
 
 /// The data from which a receiver decides whether a prepare's Coordinator still waits for the vote.
@@ -378,7 +395,7 @@ impl PacketBounds {
                 PacketBounds::time(follower_read.time)?;
                 follower_read.lock.txn
             }
-            ToPartition::Busy { txn } => *txn,
+            ToPartition::Busy { txn } | ToPartition::Received { txn } => *txn,
             ToPartition::Lock(lock) | ToPartition::Extend(lock, _) => {
                 self.node(lock.age.node)?;
                 PacketBounds::time(lock.age.time)?;
@@ -530,6 +547,7 @@ impl Packet {
             | Packet::Join(_)
             | Packet::Joined(_)
             | Packet::Removed(_)
+            | Packet::Endpoints { .. }
             | Packet::Inquiry(_)
             | Packet::Absences(_)
             | Packet::Busy => Ok(()),
@@ -655,8 +673,7 @@ mod tests {
 
     fn decide(node: u16, primary: u32) -> ToPartition {
         let primary = PartitionId(primary);
-        let (decision, deciding) = (Decision::Commit, false);
-        ToPartition::Decide(Decide { txn: txn(node), decision, primary, deciding })
+        ToPartition::Decide(Decide::announce(txn(node), Decision::Commit, primary))
     }
 
     #[test]

@@ -493,7 +493,7 @@ impl Source for Performer<'_> {
             peer.do_send(execute);
         }
         // An error of the link is a RESP error, which does not decode.
-        Box::pin(async { Response::decode(outcome.await.ok()?.ok()?.1.bytes) })
+        Box::pin(async { Response::decode(outcome.await.ok()?.1.bytes) })
     }
 
     fn renew_token(&self, previous: u64) -> LocalBoxFuture<'_, Result<u64>> {

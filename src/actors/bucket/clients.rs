@@ -2,12 +2,13 @@
 
 use super::Bucket;
 use crate::actors::messages::bucket::{
-    AddMonitor, CallRoll, Connect, CutOff, Drain, RecordHostAction, RollReply, RunHttpCommand,
-    SetMetrics, SetStats, Wake,
+    AddMonitor, CallRoll, Connect, CutOff, DisconnectClients, Drain, HoldWrites, RecordHostAction,
+    RollReply, RunHttpCommand, SetMetrics, SetStats, Wake,
 };
 use crate::actors::session;
+use crate::actors::worker::hand_over_clients;
 use crate::net::listen::TcpStream;
-use actix::{Context, Handler};
+use actix::{Context, Handler, ResponseFuture};
 
 impl Handler<Connect> for Bucket {
     type Result = ();
@@ -99,7 +100,7 @@ impl Handler<AddMonitor> for Bucket {
 }
 
 impl Handler<RecordHostAction> for Bucket {
-    type Result = actix::ResponseFuture<bool>;
+    type Result = ResponseFuture<bool>;
 
     fn handle(&mut self, message: RecordHostAction, _: &mut Context<Self>) -> Self::Result {
         let RecordHostAction(action, outcome) = message;
@@ -115,6 +116,27 @@ impl Handler<CutOff> for Bucket {
         if let Some(worker) = &self.worker {
             worker.clients.close_dependent(&self.setup.slot_map);
         }
+    }
+}
+
+impl Handler<HoldWrites> for Bucket {
+    type Result = ();
+
+    fn handle(&mut self, HoldWrites(duration): HoldWrites, _: &mut Context<Self>) {
+        if let Some(worker) = &self.worker {
+            worker.pauses.hold_writes(duration, worker.setup.steady());
+        }
+    }
+}
+
+impl Handler<DisconnectClients> for Bucket {
+    type Result = ResponseFuture<()>;
+
+    fn handle(&mut self, _: DisconnectClients, _: &mut Context<Self>) -> Self::Result {
+        let handover = self.worker.clone().map(hand_over_clients);
+        Box::pin(async move {
+            futures::future::OptionFuture::from(handover).await;
+        })
     }
 }
 

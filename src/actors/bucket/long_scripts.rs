@@ -5,6 +5,7 @@ use crate::actors::long_scripts::Listed;
 use crate::actors::time_slice::{await_long_slice, long_slice};
 use crate::actors::worker::WorkerState;
 use actix::{AsyncContext, Context, Handler, Message};
+use quorate_base::rules::{Rule, enabled};
 use quorate_batch::Batch;
 use quorate_partition::bucket::Executed;
 use quorate_scripting::long::{LongRun, Turn, TurnStatus};
@@ -93,7 +94,13 @@ impl Bucket {
             needs_time: permitted_until.is_some_and(|until| Instant::now() >= until),
             call: listed.as_ref().map(|(_, listed)| listed.status(script_time, busy_after)),
         };
+        let was_proposed = run.parked().is_some();
         let turn = run.turn(&mut self.core, (long_slice(worker), status), now, &mut self.out);
+        if let Some(parked) = run.parked().filter(|_| !was_proposed)
+            && enabled(Rule::LongScriptsHaveReceipts)
+        {
+            self.log_receipts(parked, requester);
+        }
         match turn {
             Turn::Running => {
                 let (index, call) = program.run.current_call();

@@ -3,8 +3,7 @@
 use super::{Bucket, replication};
 use crate::actors::failpoint::Point;
 use crate::actors::messages::bucket::{
-    DisconnectClients, DropReplicas, Inherit, PlaceReplica, ReplicasAnnounced, ReportLeaders,
-    SetMap, Vacate,
+    DropReplicas, Inherit, PlaceReplica, ReplicasAnnounced, ReportLeaders, SetMap, Vacate,
 };
 use crate::actors::messages::snapshot_store::FreeReplicas;
 use crate::actors::recovery::per_partition_limit;
@@ -218,13 +217,5 @@ impl Handler<ReportLeaders> for Bucket {
             report.details = details;
         }
         MessageResult(report)
-    }
-}
-
-impl Handler<DisconnectClients> for Bucket {
-    type Result = ();
-
-    fn handle(&mut self, _: DisconnectClients, _: &mut Context<Self>) {
-        self.worker.iter().for_each(|worker| worker.clients.close_all());
     }
 }

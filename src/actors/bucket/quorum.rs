@@ -13,6 +13,7 @@ use actix::{Addr, Context, Handler, Message};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use quorate_base::ids::{PartitionId, TableIndex};
+use quorate_base::rules::{Rule, enabled};
 use quorate_batch::machine::StateMachine;
 use quorate_batch::refusal::Refusal;
 use quorate_batch::{Batch, OpResult, Replies};
@@ -203,7 +204,12 @@ impl Bucket {
         let now = self.refresh_budget();
         match self.run(batch, replies, now) {
             Executed::Done(batch, replies) => self.reply_after_quorum(batch, replies, requester),
-            Executed::Parked(parked) => self.park(parked, requester),
+            Executed::Parked(parked) => {
+                if enabled(Rule::ForwardedWritesHaveReceipts) {
+                    self.log_receipts(parked, &requester);
+                }
+                self.park(parked, requester);
+            }
         }
     }
 

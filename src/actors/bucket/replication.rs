@@ -143,7 +143,7 @@ fn execute(
     batch: Batch,
 ) -> impl Future<Output = Option<Replies>> + use<> {
     let outcome = router.execute(destination, batch, Replies::default());
-    async { Some(outcome.await.ok()?.ok()?.1) }
+    async { Some(outcome.await.ok()?.1) }
 }
 
 /// Executes a batch on a replica. Returns `None` if the replica is unreachable.

@@ -5,6 +5,7 @@ use crate::actors::time_slice::TimeSlice;
 use quorate_base::ids::Now;
 use quorate_batch::{Batch, Replies};
 use quorate_commands::pop_run::{POP_RUN, ends_run};
+use quorate_commands::receipts::{QUERY_RECEIPT, RELEASE_RECEIPTS};
 use quorate_commands::scripts::{KILL, REVOKE};
 use quorate_partition::bucket::Executed;
 use quorate_scripting::call::is_call;
@@ -20,6 +21,8 @@ impl Bucket {
         let first = batch.heads().next().map(|head| head.code);
         match (first, &self.worker) {
             (Some(KILL | REVOKE), _) => self.control_scripts(batch, replies),
+            (Some(QUERY_RECEIPT), _) => self.core.query_receipt(batch, now),
+            (Some(RELEASE_RECEIPTS), _) => self.core.release_receipts(batch),
             (Some(POP_RUN), _) => self.core.execute_pops(batch, ends_run, now, &mut self.out),
             (_, Some(worker)) if batch.heads().any(is_call) => {
                 let mut evaluator = worker.scripts.evaluator.borrow_mut();

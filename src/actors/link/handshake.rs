@@ -9,7 +9,7 @@
 
 use super::first_packet::{connect, invalid_data, read_first_packet, write_packet};
 use super::join::answer_join;
-use super::{Address, PeerLink};
+use super::{Address, PeerLink, silent};
 use crate::actors::messages::link::{Accepted, DataChange, DataEvent};
 use crate::actors::messages::peer::LinkEvent;
 use crate::actors::messages::{coordinator, map_store};
@@ -23,6 +23,7 @@ use actix::prelude::SendError;
 use actix::{AsyncContext, Context, Handler, Message};
 use quorate_base::error::InvalidMessage;
 use quorate_base::ids::{ClusterIdState, NodeId};
+use quorate_base::rules::{Rule, enabled};
 use quorate_cluster::barrier::Hello;
 use quorate_cluster::link::{DialFailure, HandshakeResult, LogRateLimiter, StreamId};
 use quorate_config::Config;
@@ -37,7 +38,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::task::Poll;
 use std::time::Duration;
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, oneshot};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -84,9 +85,12 @@ async fn dial_and_handshake(
 }
 
 /// Opens a data connection, and waits for the keepalive with which the node accepts it. The Peer's
-/// stall detection enforces the timeout.
+/// stall detection enforces the timeout. A silent connection has its own greeting.
 async fn dial_data(address: &Address, node: NodeId, attach: Attach) -> io::Result<Established> {
     let mut stream = connect(address, node, &Packet::Attach(attach)).await?;
+    if attach.index == Attach::SILENT {
+        return Established::new(stream, Vec::new());
+    }
     match read_first_packet(&mut stream, HANDSHAKE_BYTES_MAX).await? {
         (Packet::Keepalive, rest) => Established::new(stream, rest),
         _ => Err(invalid_data("peer did not accept the connection")),
@@ -141,7 +145,7 @@ pub async fn accept(
         // Evict the oldest connection from the network that has the most.
         if order.len()
             >= UNAUTHENTICATED_MAX
-                + router.map().members.len().saturating_sub(1) * (1 + router.workers.len())
+                + router.map().members.len().saturating_sub(1) * (2 + router.workers.len())
             && let Some(place) = (0..order.len()).rev().max_by_key(same_network)
             && let Some((_, oldest)) = order.remove(place)
         {
@@ -298,13 +302,13 @@ impl PeerLink {
     /// already arrived. The other node has `workers` worker threads.
     pub(super) fn connect_peers(&mut self, workers: u16, router: &Router, ctx: &mut Context<Self>) {
         for (index, (nonce, socket)) in std::mem::take(&mut self.early) {
-            self.on_attach(Attach { node: self.other, nonce, index }, socket);
+            self.on_attach(Attach { node: self.other, nonce, index }, socket, ctx);
         }
         let Some(nonce) = self.link.peer_nonce().filter(|_| self.link.dials_data()) else { return };
         let Some(address) = &self.linked else { return };
         // The other node allows this link one handshake per worker of its own, and evicts the rest.
         let handshakes = Rc::new(Semaphore::new(usize::from(workers) + 1));
-        for index in 0..self.link.data_connections() {
+        for index in (0..self.link.data_connections()).chain([Attach::SILENT]) {
             let handshakes = handshakes.clone();
             let (address, other, number) = (address.clone(), self.other, self.number);
             let (attach, own) = (Attach { node: router.node, nonce, index }, ctx.address());
@@ -312,6 +316,8 @@ impl PeerLink {
                 let _permit = handshakes.acquire().await;
                 match dial_data(&address, other, attach).await {
                     Ok(socket) => own.do_send(Dialled(number, index, socket)),
+                    // The link works without a silent connection.
+                    Err(_) if index == Attach::SILENT => {}
                     Err(error) => {
                         let mut reason = format!("cannot open data connection {index}: {error}");
                         if is_exhausted(&error) {
@@ -326,24 +332,67 @@ impl PeerLink {
 
     /// Handles an incoming data connection. It is closed unless it has the nonce of the current
     /// link.
-    fn on_attach(&mut self, Attach { nonce, index, .. }: Attach, socket: Established) {
+    fn on_attach(
+        &mut self,
+        Attach { nonce, index, .. }: Attach,
+        socket: Established,
+        ctx: &mut Context<Self>,
+    ) {
         if self.link.dials_data()
             || !self.link.is_own_nonce(nonce)
-            || index >= self.link.data_connections()
+            || index >= self.link.data_connections() && index != Attach::SILENT
         {
             return;
         }
         match self.link.is_up() {
-            true => self.attach(index, socket),
+            true => self.attach(index, socket, ctx),
             false => drop(self.early.insert(index, (nonce, socket))),
         }
     }
 
-    /// Passes a data connection to the Peer of the worker that serves it.
-    fn attach(&self, index: u16, socket: Established) {
+    /// Passes a data connection to the Peer of the worker that serves it, or starts watching the
+    /// silent connection.
+    fn attach(&mut self, index: u16, socket: Established, ctx: &mut Context<Self>) {
+        if index == Attach::SILENT {
+            self.dismiss_silent_connection();
+            let ((dismiss, dismissed), number) = (oneshot::channel(), self.number);
+            self.silent = Some(dismiss);
+            let own = ctx.address();
+            actix_rt::spawn(async move {
+                if silent::watch(socket, dismissed).await && enabled(Rule::ExitsAreNoticedAtOnce) {
+                    own.do_send(Exited(number));
+                }
+            });
+            return;
+        }
         let peers: Vec<_> = self.peers().collect();
         if let Some(at) = usize::from(index).checked_rem(peers.len()) {
             peers[at].do_send(LinkEvent::Attach(index, socket));
+        }
+    }
+
+    /// Closes the silent connection in such a way that the other node infers no exit.
+    pub(super) fn dismiss_silent_connection(&mut self) {
+        if let Some(dismiss) = self.silent.take() {
+            // The connection may have ended already.
+            let _ = dismiss.send(());
+        }
+    }
+}
+
+/// The report of the silent connection of the link with this number.
+#[derive(Message)]
+#[rtype(result = "()")]
+struct Exited(u64);
+
+impl Handler<Exited> for PeerLink {
+    type Result = ();
+
+    fn handle(&mut self, Exited(number): Exited, ctx: &mut Context<Self>) {
+        if number == self.number {
+            let now = self.now_ms();
+            self.link.on_exit(now, &mut self.effects);
+            self.apply_effects(ctx);
         }
     }
 }
@@ -356,9 +405,9 @@ struct Dialled(u64, u16, Established);
 impl Handler<Dialled> for PeerLink {
     type Result = ();
 
-    fn handle(&mut self, Dialled(number, index, socket): Dialled, _: &mut Context<Self>) {
+    fn handle(&mut self, Dialled(number, index, socket): Dialled, ctx: &mut Context<Self>) {
         if number == self.number && self.link.is_up() {
-            self.attach(index, socket);
+            self.attach(index, socket, ctx);
         }
     }
 }
@@ -369,7 +418,7 @@ impl Handler<Accepted> for PeerLink {
     fn handle(&mut self, accepted: Accepted, ctx: &mut Context<Self>) {
         let (hello, from, socket) = match accepted {
             _ if self.is_retired => return,
-            Accepted::Data(attach, socket) => return self.on_attach(attach, socket),
+            Accepted::Data(attach, socket) => return self.on_attach(attach, socket, ctx),
             Accepted::Link(hello, from, socket) => (hello, from, socket),
         };
         self.next_stream += 1;

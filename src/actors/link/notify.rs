@@ -32,11 +32,13 @@ impl PeerLink {
         let other = self.other;
         log::info!(target: "peer", "connected to node {other}");
         self.number += 1;
+        self.dismiss_silent_connection();
         (self.linked, self.dials) = (self.dialled.clone(), 0);
         self.renew_lease();
         self.end_absence(router);
         let link = NewLink {
             number: self.number,
+            incarnation: self.link.own_mut().incarnation,
             connections: self.link.data_connections(),
             lease: self.lease.subscribe(),
         };
@@ -82,8 +84,7 @@ impl PeerLink {
     /// Announces that an incarnation of the other node has exited.
     pub(super) fn on_ended(&self, incarnation: Incarnation, dead: bool, router: &Router) {
         down(router, self.other, Some(incarnation), dead);
-        // The kernel resets the connections of a killed process that has unread input, so the
-        // report must not depend on `dead`.
+        // Behind a proxy no node is provably dead, so the report must not depend on `dead`.
         if !self.link.is_up() {
             router.console.do_send(LinkChanged(self.other, LinkChange::Exited));
         }

@@ -79,7 +79,7 @@ impl MapStore {
                     seal::cancellation(id, attempt),
                     Replies::default(),
                 );
-                if seal::is_sealed(&sent.await.ok()?.ok()?.1.bytes)? {
+                if seal::is_sealed(&sent.await.ok()?.1.bytes)? {
                     return Some(true);
                 }
             }

@@ -43,7 +43,7 @@ address! {
     BucketAddress:
     AddMonitor, ApplySubscriptions, AuthenticateHttp, BucketQuery, BumpIncarnation, CallRoll, Connect,
     ConnectConsole, CutOff, DeliverMessages, Digested, DisconnectClients, DiskBusy, Drain, DropReplicas, Execute, Fetched, FlushPubSub,
-    FlushRedirected, ForPartitions, Granted, HandOver, Inherit,
+    FlushRedirected, ForPartitions, Granted, HandOver, HoldWrites, Inherit,
     Vacate, Invalidate, NodeBusy, NodeDown, NodePaused,
     NodeSuspected, NodeUp, Observe, Persisted, Pinned, PlaceReplica, Preferred, PubSubAck, Raft, RecordHostAction, RemoteMemory,
     ReplicasAnnounced, ReportLeaders, ReportWorkload, ResolveReplicas, RollReply, RunHttpCommand, SetMap, SetMetrics,
@@ -165,7 +165,7 @@ pub struct ReportLeaders {
     pub survey: Option<Vec<PartitionId>>,
 }
 
-/// Closes the current client connections after they have received their replies.
+/// Makes the current clients move to other nodes. The reply follows when all are leaving.
 #[derive(Message)]
 #[rtype(result = "()")]
 pub struct DisconnectClients;
@@ -437,6 +437,12 @@ pub struct SetMetrics(pub MetricsAddress);
 #[derive(Message)]
 #[rtype(result = "()")]
 pub struct SetStats(pub Arc<NodeStats>);
+
+/// Pauses the writes of a stopping node's clients for this long. A client that leaves meanwhile has
+/// its paused command dropped.
+#[derive(Message)]
+#[rtype(result = "()")]
+pub struct HoldWrites(pub std::time::Duration);
 
 /// Lets the Sessions finish their current requests, then closes them.
 #[derive(Message)]

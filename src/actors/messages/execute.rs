@@ -2,8 +2,8 @@
 
 use super::Accepts;
 use actix::Message;
-use quorate_base::ids::{NodeId, Now};
-use quorate_batch::refusal::Refusal;
+use quorate_base::ids::Now;
+use quorate_batch::receipt::RequestId;
 use quorate_batch::{Batch, Replies};
 use quorate_cluster::presence::Period;
 use std::sync::Arc;
@@ -21,19 +21,9 @@ pub struct Execute {
     pub answer: ReplyTo,
 }
 
-/// The result of an [`Execute`]: replies or a failure. The batch is returned so that its buffers
-/// can be reused. There may be fewer replies than operations, if the reply size limit was reached.
-pub type Outcome = Result<(Batch, Replies), (Batch, Failure)>;
-
-/// The reason why a batch has no replies.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Failure {
-    /// The operations were definitely not executed.
-    Refused(Refusal),
-    /// The node failed or became unreachable while the batch was in flight, so the outcome is
-    /// unknown.
-    Unknown(NodeId),
-}
+/// The result of an [`Execute`]. The batch is returned so that its buffers can be reused. There may
+/// be fewer replies than operations, if the reply size limit was reached.
+pub type Outcome = (Batch, Replies);
 
 /// The recipient of a batch's outcome.
 #[derive(Debug)]
@@ -46,14 +36,14 @@ pub enum ReplyTo {
         peer: Arc<dyn Accepts<RequestCompleted>>,
         /// The stream on which the request arrived.
         stream: u64,
-        /// The request's id on that stream.
-        id: u64,
+        /// The request's identity.
+        request: RequestId,
         /// The time until which this node may execute the request. After it, the sender may have
         /// abandoned the request.
         lease: ServingLease,
     },
     /// A reply channel to the local task that split a remote request over several Buckets.
-    Split(oneshot::Sender<Outcome>, ServingLease),
+    Split(oneshot::Sender<Outcome>, RequestId, ServingLease),
 }
 
 /// The time until which this node may execute another node's request; after it, the sender may have
@@ -80,7 +70,15 @@ impl ReplyTo {
     pub fn lease(&self) -> Option<&ServingLease> {
         match self {
             ReplyTo::Session(..) => None,
-            ReplyTo::Peer { lease, .. } | ReplyTo::Split(_, lease) => Some(lease),
+            ReplyTo::Peer { lease, .. } | ReplyTo::Split(.., lease) => Some(lease),
+        }
+    }
+
+    /// Returns the identity of a request that came from another node.
+    pub fn request(&self) -> Option<RequestId> {
+        match self {
+            ReplyTo::Session(..) => None,
+            ReplyTo::Peer { request, .. } | ReplyTo::Split(_, request, _) => Some(*request),
         }
     }
 
@@ -101,11 +99,11 @@ impl ReplyTo {
     pub fn send(self, batch: Batch, replies: Replies) {
         match self {
             // If the Session has gone, the reply is dropped.
-            ReplyTo::Session(task, _) | ReplyTo::Split(task, _) => {
-                drop(task.send(Ok((batch, replies))))
+            ReplyTo::Session(task, _) | ReplyTo::Split(task, ..) => {
+                drop(task.send((batch, replies)))
             }
-            ReplyTo::Peer { peer, stream, id, .. } => {
-                peer.do_send(RequestCompleted { stream, id, batch, replies });
+            ReplyTo::Peer { peer, stream, request, .. } => {
+                peer.do_send(RequestCompleted { stream, id: request.number, batch, replies });
             }
         }
     }
@@ -117,4 +115,9 @@ pub fn not_executed(batch: &Batch) -> Replies {
         Replies { not_leader: (0..batch.len() as u32).collect(), ..Replies::default() };
     (0..batch.len()).for_each(|_| replies.end());
     replies
+}
+
+/// Returns the error for a reply that will never come, because its actor has stopped.
+pub fn stopping() -> std::io::Error {
+    std::io::Error::other("the node is stopping")
 }

@@ -3,6 +3,7 @@
 use super::execute::{Execute, ServingLease};
 use crate::net::connection::Established;
 use actix::Message;
+use quorate_base::ids::Incarnation;
 use quorate_cluster::link::Epoch;
 use quorate_wire::Packet;
 
@@ -50,6 +51,8 @@ pub enum LinkEvent {
 pub struct NewLink {
     /// The link's number among the links to this node.
     pub number: u64,
+    /// This node's incarnation.
+    pub incarnation: Incarnation,
     /// The number of data connections, summed over all workers.
     pub connections: u16,
     /// The lease of the node's requests in epoch 0.

@@ -64,6 +64,7 @@ impl Metrics {
             matched_at: led()
                 .filter_map(|one| Some(one.comparison.as_ref()?.matched_at.unwrap_or_default()))
                 .min(),
+            recovered_batches: self.router.recovered_batches.load(Ordering::Relaxed),
             leader_changes: self.router.leader_changes.load(Ordering::Relaxed),
             members: members_by_state(&self.router.map()),
             moves: placement.iter().filter(|(_, one)| one.moving.is_some()).count() as u64,

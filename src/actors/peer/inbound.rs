@@ -3,10 +3,9 @@
 //! An invalid packet closes all connections to that node. Consecutive two-phase commit messages are
 //! delivered as a batch, without being reordered relative to other packets for the same actors.
 
-use super::requests::fail;
-use super::{OWN, Peer};
+use super::{DataConnection, OWN, Peer};
 use crate::actors::messages::bucket::{self, PubSubAck};
-use crate::actors::messages::execute::{Failure, not_executed};
+use crate::actors::messages::execute::not_executed;
 use crate::actors::messages::link::DataChange;
 use crate::actors::messages::peer::SendPacket;
 use crate::actors::router::Router;
@@ -16,6 +15,7 @@ use quorate_base::ids::{NodeId, Now, PartitionId, Term};
 use quorate_base::rules::{Rule, enabled};
 use quorate_batch::Replies;
 use quorate_batch::machine::StateMachine;
+use quorate_batch::receipt::{RequestId, RequestOrigin};
 use quorate_cluster::link::InputState;
 use quorate_commands::Redis;
 use quorate_partition::PREPARE_LATE_MS;
@@ -83,21 +83,22 @@ impl Peer {
                     &Packet::Executed { id, replies: not_executed(&batch), needed: 0 },
                 );
             }
-            Packet::Execute { id, batch, allowance, .. } => {
-                self.on_execute(self.connections[at].id, id, batch, allowance, router, ctx)
+            Packet::Execute { id, incarnation, batch, allowance, .. } => {
+                // A worker sends its requests on the connection with its own index.
+                let DataConnection { id: stream, index: worker, .. } = self.connections[at];
+                let (node, target) = (self.other, Some(router.node));
+                let origin = RequestOrigin { node, incarnation, worker, target };
+                self.on_execute(stream, RequestId { origin, number: id }, batch, allowance, router)
             }
             Packet::Executed { id, replies, needed } => {
                 let id = match enabled(Rule::RepliesMatchRequestIds) {
                     true => id,
                     false => self.pending.keys().next().copied().unwrap_or(id),
                 };
-                if let Some((batch, answer)) = self.pending.remove(&id) {
-                    if replies.len() > batch.len() {
-                        fail(answer, batch, Failure::Unknown(self.other));
-                        return Err("peer sent a response to an unknown request".into());
-                    }
-                    answer.send(batch, Replies { needed, ..replies });
+                if self.pending.get(&id).is_some_and(|(batch, _)| replies.len() > batch.len()) {
+                    return Err("peer sent more replies than the request has operations".into());
                 }
+                self.on_executed(id, Replies { needed, ..replies });
             }
             Packet::Partition(_, message, _) if !message.is_known::<Redis>() => {
                 return Err(UNKNOWN_OPERATIONS.into());

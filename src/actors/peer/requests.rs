@@ -2,21 +2,22 @@
 //! when the other node is unresponsive or disconnected.
 //!
 //! Each batch is answered exactly once. A batch in flight when the link breaks is *in doubt*: the
-//! other node may still execute it. A write in doubt gets `-UNKNOWN` only once the other node can
-//! no longer start it, for example because its lease on these requests has expired.
+//! other node may still execute it. Its [receipts](super::receipts) are queried only once the other
+//! node can no longer start it, for example because its lease on these requests has expired.
 //!
-//! Suppose node 1 forwards `SET a 1` to node 2, and the link breaks. After an immediate error, the
-//! client could send `SET a 2` to node 2, and the delayed first write could overwrite the second.
+//! Suppose node 1 forwards `INCR a` to node 2, and the link breaks. An immediate query would find no
+//! receipt, node 1 would send the write again, and the delayed first copy could run too.
 
 use super::{OWN, Peer};
 use crate::actors::messages::execute::{
-    Execute, Failure, ReplyTo, RequestCompleted, ServingLease, not_executed,
+    Execute, ReplyTo, RequestCompleted, ServingLease, not_executed,
 };
 use crate::actors::router::Router;
-use actix::{AsyncContext, Context, Handler};
+use actix::{Context, Handler};
 use quorate_base::ids::{NodeId, Now, PartitionId};
 use quorate_base::rules::{Rule, enabled};
 use quorate_batch::machine::StateMachine;
+use quorate_batch::receipt::{DoubtfulBatch, RequestId, has_doubts};
 use quorate_batch::refusal::Refusal;
 use quorate_batch::{Batch, Op, OpCode, Replies, round};
 use quorate_cluster::link::Epoch;
@@ -28,25 +29,38 @@ use std::sync::Arc;
 use tokio::sync::oneshot;
 
 impl Peer {
-    /// Fails, with an unknown outcome, the requests that need not wait for a suspected or
-    /// disconnected node: reads of replicated partitions, and writes whose partitions have another
-    /// leader. Also routes eventual tables away from that node.
-    pub(super) fn fail_abandoned(&mut self) {
+    /// Recovers the requests that need not wait for a suspected or disconnected node: reads of
+    /// replicated partitions, and writes whose partitions have another leader. Also routes eventual
+    /// tables away from that node.
+    pub(super) fn recover_abandoned(&mut self) {
         let Some(router) = self.router.clone() else { return };
         let other = self.other;
-        for (batch, _) in self.pending.values().chain(&self.in_doubt) {
+        let in_doubt = self.in_doubt.iter().map(|(_, batch, _)| batch);
+        for batch in self.pending.values().map(|(batch, _)| batch).chain(in_doubt) {
             batch.heads().for_each(|head| router.avoid(other, head.partition));
         }
         let only_reads = |batch: &Batch| batch.heads().all(|head| reads(head.code));
         let resolved = |batch: &Batch| can_abandon(batch, other, &router);
-        for (_, (batch, answer)) in self.pending.extract_if(.., |_, (batch, _)| resolved(batch)) {
-            fail(answer, batch, Failure::Unknown(other));
+        let abandoned = self.pending.extract_if(.., |_, (batch, _)| resolved(batch));
+        for (id, (batch, answer)) in Vec::from_iter(abandoned) {
+            self.recover(self.request_id(id), DoubtfulBatch::unanswered(batch), answer);
         }
         // Writes in doubt wait for `LinkEvent::Final`, because the other node may still run them.
-        let resolved = |batch: &Batch| only_reads(batch) && resolved(batch);
-        for (batch, answer) in self.in_doubt.extract_if(.., |(batch, _)| resolved(batch)) {
-            fail(answer, batch, Failure::Unknown(other));
+        let abandoned =
+            self.in_doubt.extract_if(.., |(_, batch, _)| only_reads(batch) && resolved(batch));
+        for (request, batch, answer) in Vec::from_iter(abandoned) {
+            self.recover(request, DoubtfulBatch::unanswered(batch), answer);
         }
+    }
+
+    /// Handles the other node's replies to the request `id`.
+    pub(super) fn on_executed(&mut self, id: u64, replies: Replies) {
+        let Some((batch, answer)) = self.pending.remove(&id) else { return };
+        if has_doubts::<Redis>(&batch, &replies) {
+            let doubtful = DoubtfulBatch::answered::<Redis>(batch, replies);
+            return self.recover(self.request_id(id), doubtful, answer);
+        }
+        self.finish(id, batch, replies, answer);
     }
 
     /// Returns the replies for a batch that cannot be sent. Operations on replicated partitions are
@@ -96,23 +110,23 @@ impl Peer {
     pub(super) fn on_execute(
         &mut self,
         stream: u64,
-        id: u64,
+        request: RequestId,
         batch: Batch,
         allowance: u32,
         router: &Arc<Router>,
-        ctx: &mut Context<Self>,
     ) {
         let placed = |head: quorate_batch::OpHead| router.bucket_of(head.partition);
         let first = batch.heads().next().map_or(0, placed);
         let together = batch.heads().all(|head| placed(head) == first);
         // The Bucket checks the lease just before it executes the batch.
-        let peer = self.own.get_or_insert_with(|| Arc::new(ctx.address())).clone();
-        let answer = ReplyTo::Peer { peer, stream, id, lease: self.lease.clone() };
+        let Some(peer) = self.own.clone() else { unreachable!("the actor has started") };
+        let answer = ReplyTo::Peer { peer, stream, request, lease: self.lease.clone() };
         if together {
             let bucket = &router.buckets[first];
             bucket.do_send(Execute { batch, replies: Replies::within(allowance), answer });
         } else {
-            actix_rt::spawn(split(batch, allowance, answer, self.lease.clone(), router.clone()));
+            let lease = self.lease.clone();
+            actix_rt::spawn(split(batch, allowance, answer, request, lease, router.clone()));
         }
     }
 }
@@ -139,11 +153,17 @@ impl Handler<Execute> for Peer {
         }
         self.requests += 1;
         let id = self.requests;
-        let packet = Packet::Execute { id, epoch: self.epoch, batch, allowance };
+        let (incarnation, epoch) = (self.incarnation, self.epoch);
+        let packet = Packet::Execute { id, incarnation, epoch, batch, allowance };
         let queued = self.queue_on(OWN, &packet);
         let Packet::Execute { batch, .. } = packet else { return };
         if !queued {
-            fail(answer, batch, Failure::Refused(Refusal::TooLong));
+            let mut replies = Replies::default();
+            for _ in 0..batch.len() {
+                Redis::refuse(&Refusal::TooLong, &mut replies.bytes);
+                replies.end();
+            }
+            answer.send(batch, replies);
         } else if self.is_up() {
             self.pending.insert(id, (batch, answer));
         } else {
@@ -191,6 +211,7 @@ async fn split(
     batch: Batch,
     allowance: u32,
     answer: ReplyTo,
+    request: RequestId,
     lease: ServingLease,
     router: Arc<Router>,
 ) {
@@ -198,7 +219,7 @@ async fn split(
     let mut waiting = Vec::new();
     for (bucket, part) in round::split(&batch, place) {
         let (sender, outcome) = oneshot::channel();
-        let answer = ReplyTo::Split(sender, lease.clone());
+        let answer = ReplyTo::Split(sender, request, lease.clone());
         router.buckets[bucket].do_send(Execute {
             batch: part,
             replies: Replies::within(allowance),
@@ -209,15 +230,9 @@ async fn split(
     let mut done: BTreeMap<usize, Replies> = BTreeMap::new();
     for (bucket, outcome) in waiting {
         // A missing reply means that the node is stopping, which also closes the connection.
-        let Ok(Ok((_, replies))) = outcome.await else { return };
+        let Ok((_, replies)) = outcome.await else { return };
         done.insert(bucket, replies);
     }
     let replies = round::gather::<Redis>(&batch, place, &done);
     answer.send(batch, replies);
-}
-
-pub(super) fn fail(answer: ReplyTo, batch: Batch, failure: Failure) {
-    if let ReplyTo::Session(session, _) = answer {
-        drop(session.send(Err((batch, failure))));
-    }
 }

@@ -7,6 +7,7 @@
 use super::audit::{NOT_RECORDED, NOT_STARTED};
 use super::next::Barrier;
 use super::{Session, catalog, cluster_mode, killed, place};
+use quorate_base::rules::{Rule, enabled};
 use quorate_batch::refusal::Refusal;
 use quorate_commands::argv::Argv;
 use quorate_commands::node_query::NodeQuery;
@@ -82,11 +83,19 @@ impl Session {
             Reply::new(&mut buffer, false).error(NOT_RECORDED);
         }
         self.out = buffer;
+        // A push message would become an element of the reply.
+        let holds_messages = !pages.is_empty() && enabled(Rule::PushesWaitForPages);
+        if holds_messages {
+            self.output.hold_messages();
+        }
         self.write_out_from(start).await?;
         for page in pages {
             self.write(&page).await?;
             // Yield, so that a fast reader does not monopolise the thread.
             tokio::task::yield_now().await;
+        }
+        if holds_messages {
+            self.output.free_messages();
         }
         self.note_last(begun);
         if self.state.reads.writing {

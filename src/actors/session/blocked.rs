@@ -8,11 +8,11 @@
 use super::executor::ReplyLimit;
 use super::guard::surely_passes;
 use super::input::Input;
-use super::outcome::{into_replies, stopping};
 use super::request::UNCHARGED_BYTES_MAX;
 use super::retry::{execute_on_leader, send};
 use super::{Session, place};
 use crate::actors::messages::coordinator::{BlockingAttempt, Start};
+use crate::actors::messages::execute::stopping;
 use crate::actors::worker::{ClientEntry, WakeReason, WorkerState};
 use futures::future::{OptionFuture, join_all};
 use futures::stream::{FuturesUnordered, StreamExt};
@@ -154,7 +154,7 @@ impl Session {
         let (router, period) = (&worker.router, executor.period());
         let outcome =
             router.execute_for(period, router.route(partition), batch, Replies::default());
-        let (_, replies) = into_replies(outcome.await)?;
+        let (_, replies) = outcome.await.map_err(|_| stopping())?;
         let mut replies = final_replies(&replies);
         let Some(reply) = replies.next() else { return Ok(false) };
         out.extend_from_slice(reply);

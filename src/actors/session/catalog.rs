@@ -414,7 +414,7 @@ async fn ask_peers(worker: &WorkerState, code: OpCode, flags: &[u8], until: Inst
         timeout_at(until, outcome)
     });
     let responses = join_all(pending).await.into_iter();
-    responses.map(|one| matches!(one, Ok(Ok(Ok((_, replies)))) if replies.bytes == [1])).collect()
+    responses.map(|one| matches!(one, Ok(Ok((_, replies))) if replies.bytes == [1])).collect()
 }
 
 fn stats(worker: &WorkerState, libraries: &Libraries, reply: &mut Reply<'_>) {

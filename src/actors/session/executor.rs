@@ -12,14 +12,13 @@
 //! read: it returns only the size. The executor reserves that much of the node's reply budget (a
 //! *share*), and resends the `GET`. A thousand such clients thus take turns.
 
-use super::outcome::{into_replies, stopping};
 use super::retry::Retry;
 use super::statistics::Recorder;
 use super::under_locks::{Caller, commit};
 use super::{killed, slowlog_args};
 use crate::actors::budgets::Share;
 use crate::actors::messages::coordinator::{Begin, Start};
-use crate::actors::messages::execute::Outcome;
+use crate::actors::messages::execute::{Outcome, stopping};
 use crate::actors::submission::{Served, Slot, Submitted};
 use crate::actors::worker::{ClientEntry, WorkerState};
 use quorate_base::ids::{Now, PartitionId, TableIndex};
@@ -333,7 +332,7 @@ impl Executor {
             let (lane, mut replies) =
                 (self.worker.router.route(partition), Replies::within(allowance));
             (batch, replies) = match self.send(lane, batch, replies) {
-                BatchState::Sent(outcome, _) => into_replies(outcome.await)?,
+                BatchState::Sent(outcome, _) => outcome.await.map_err(|_| stopping())?,
                 _ => {
                     let served = poll_fn(|context| self.slot.poll(context)).await;
                     (served.batch, served.replies)
@@ -615,7 +614,7 @@ impl Executor {
                 BatchState::Sent(outcome, since) => match Pin::new(outcome).poll(context) {
                     Poll::Pending => return Poll::Pending,
                     Poll::Ready(outcome) => {
-                        (into_replies(outcome), since.elapsed(), Duration::ZERO)
+                        (outcome.map_err(|_| stopping()), since.elapsed(), Duration::ZERO)
                     }
                 },
                 BatchState::Redirected(redirected, took, since) => {

@@ -329,6 +329,11 @@ impl Session {
             if self.entry.signal.poll_kill(context) {
                 return Poll::Ready(Err(killed()));
             }
+            if self.worker.pauses.drops_abandoned()
+                && self.input.has_ended(&self.worker, &self.entry, context)?
+            {
+                return Poll::Ready(Err(io::Error::other("the client disconnected")));
+            }
             if self.worker.pauses.poll(context) { Poll::Pending } else { Poll::Ready(Ok(())) }
         })
         .await;

@@ -4,10 +4,10 @@
 //! begun, a failure can only close the connection. The client then misses the second marker and
 //! fails, and the node logs the reason.
 
-use super::outcome::stopping;
 use super::{Session, catalog};
 use crate::actors::exporter::{Advance, Exporter};
 use crate::actors::messages::bucket::BucketQuery;
+use crate::actors::messages::execute::stopping;
 use crate::actors::wal_writer::SyncLog;
 use crate::net::credentials::random;
 use quorate_batch::retry::RetryBudget;

@@ -10,9 +10,8 @@
 //! A program that its leader has declined runs [under locks](super::under_locks), and the later
 //! operations of its batch wait for it in the same way.
 
-use super::outcome::into_replies;
 use super::under_locks::{Caller, commit};
-use crate::actors::messages::execute::Outcome;
+use crate::actors::messages::execute::{Outcome, stopping};
 use crate::actors::worker::WorkerState;
 use quorate_base::ids::PartitionId;
 use quorate_base::rules::{Rule, enabled};
@@ -68,7 +67,7 @@ pub(super) fn execute_for_client<B: BorrowMut<RetryBudget>>(
     let (router, worker) = (&worker.router, worker.clone());
     let outcome = router.execute_for(period, router.route(partition), batch, Replies::default());
     async move {
-        let (batch, replies) = into_replies(outcome.await)?;
+        let (batch, replies) = outcome.await.map_err(|_| stopping())?;
         match replies.not_leader.is_empty() {
             true => Ok((batch, replies)),
             false => {
@@ -143,7 +142,7 @@ impl Retry {
             });
             let mut is_waiting = false;
             for (indices, outcome) in Vec::from_iter(sent) {
-                let (_, replies) = into_replies(outcome.await)?;
+                let (_, replies) = outcome.await.map_err(|_| stopping())?;
                 is_waiting |= !replies.not_leader.is_empty();
                 redirect.take(&indices, &replies);
                 redirect.decline(&indices, declined);

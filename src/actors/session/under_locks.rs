@@ -2,10 +2,10 @@
 //! their keys are known, as a long program at their leader, or under locks that grow.
 //! [`quorate_scripting::attempts`] makes the decisions.
 
-use super::outcome::{into_replies, stopping};
 use super::script_batch::{self, Terms};
 use crate::actors::long_scripts::QUEUE_GRACE;
 use crate::actors::messages::coordinator::{Begin, Start};
+use crate::actors::messages::execute::stopping;
 use crate::actors::worker::{ClientEntry, ScriptTxnResult, WorkerState};
 use quorate_base::ids::{PartitionId, TableIndex, TableSet};
 use quorate_batch::machine::StateMachine;
@@ -164,7 +164,7 @@ impl Caller {
             let batch = long::request(program, &self.sources, home, permit.time_max);
             let lane = worker.router.route(home);
             let outcome = worker.router.execute_for(period, lane, batch, Replies::default());
-            let (_, replies) = into_replies(outcome.await)?;
+            let (_, replies) = outcome.await.map_err(|_| stopping())?;
             if LongOutcome::of(&replies) != LongOutcome::NeedsTime {
                 return Ok(replies);
             }

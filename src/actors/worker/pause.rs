@@ -5,6 +5,7 @@ use quorate_commands::spec::Spec;
 use quorate_commands::transaction::Queue;
 use std::cell::{Cell, RefCell};
 use std::task::{Context, Waker};
+use std::time::Duration;
 
 /// The deadline and scope of a pause.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -30,6 +31,8 @@ pub struct Pauses {
     paused: RefCell<Vec<Waker>>,
     /// The number of paused Sessions.
     blocked: Cell<u64>,
+    /// Whether the node is stopping, and has called [`Pauses::hold_writes`].
+    is_handing_over: Cell<bool>,
 }
 
 impl Pauses {
@@ -42,6 +45,19 @@ impl Pauses {
     pub(super) fn begin(&self, pause: Pause, now: Millis) {
         let before = self.pause.get().filter(|pause| pause.until > now);
         self.pause.set(Some(before.map_or(pause, |before| before.and(pause))));
+    }
+
+    /// Pauses writes while a stopping node's clients are redirected.
+    pub fn hold_writes(&self, duration: Duration, now: Millis) {
+        let until = Millis(now.0 + duration.as_millis() as u64);
+        self.is_handing_over.set(true);
+        self.begin(Pause { until, writes_only: true }, now);
+    }
+
+    /// Returns whether a paused command must be dropped if its client has closed the connection,
+    /// because that client will send it to another node.
+    pub fn drops_abandoned(&self) -> bool {
+        self.is_handing_over.get()
     }
 
     /// Returns the milliseconds until the pause ends, or 0 if there is none.

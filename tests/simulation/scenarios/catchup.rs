@@ -36,7 +36,7 @@ fn check(cluster: &Cluster, id: u16, numbers: impl IntoIterator<Item = usize>, r
     }
 }
 
-/// Kills a node, and lets its peers notice. A write that they sent to it would be in doubt.
+/// Kills a node, and lets its peers notice.
 fn kill(cluster: &Cluster, id: u16) {
     cluster.kill(id);
     cluster.advance(ms(10));

@@ -98,6 +98,8 @@ fn acknowledged_writes_survive_network_partitions() {
         cluster.advance(PAST_THE_LINK_TIMEOUT);
         cluster.heal();
         writers.wait_for_acks(30);
+        // The node closes its connections when it learns that it was given up.
+        cluster.advance(seconds(2));
         writers.audit();
     });
 }
@@ -190,10 +192,9 @@ fn isolated_leader_neither_serves_nor_acknowledges() {
     });
 }
 
-/// Once a node replies `UNKNOWN`, the write has either taken effect or never will. A leader does
-/// not commit a request that its sender has abandoned.
+/// A leader does not commit a request that its sender has abandoned and sent to the next leader.
 #[test]
-fn write_does_not_take_effect_after_its_unknown_reply() {
+fn write_does_not_take_effect_again_when_its_first_leader_resumes() {
     Setup::new().run(|cluster| {
         for (leader, key) in (1..=2).zip(cluster.keys_everywhere("final")) {
             assert_eq!(cluster.call(3, &format!("SET {key} 0")), "OK");
@@ -201,11 +202,11 @@ fn write_does_not_take_effect_after_its_unknown_reply() {
             cluster.pause(leader);
             // These requests wait in the paused leader's sockets.
             clients.iter_mut().for_each(|client| client.send(&format!("INCR {key}")));
-            let replies = clients.each_mut().map(Client::reply);
-            assert!(replies.iter().any(|reply| reply.starts_with("-UNKNOWN")), "{replies:?}");
+            let mut replies = clients.each_mut().map(Client::reply);
+            replies.sort();
+            assert_eq!(replies, ["1", "2", "3", "4", "5", "6", "7", "8"]);
             let value = cluster.call(3, &format!("GET {key}"));
-            let acknowledged = replies.iter().filter(|reply| !is_failover_error(reply)).count();
-            assert!(value.trim_matches('"').parse::<usize>().unwrap() >= acknowledged);
+            assert_eq!(value, "\"8\"");
 
             cluster.resume(leader);
             cluster.advance(ms(500));

@@ -28,28 +28,27 @@ fn read_overtakes_a_slow_write_on_the_same_link() {
 }
 
 #[test]
-fn write_whose_reply_is_lost_is_unknown_and_applied_once() {
-    Setup::new()
-        .detects(Rule::LostRequestsAreAnswered)
-        .detects(Rule::LostWritesAreNotResent)
-        .detects(Rule::LostWritesAreReportedUnknown)
-        .run(|cluster| {
+fn write_whose_reply_is_lost_is_answered_and_applied_once() {
+    Setup::new().detects(Rule::LostRequestsAreAnswered).detects(Rule::LostWritesAreNotResent).run(
+        |cluster| {
             let key = cluster.key_on(1, "counter");
             let mut client = cluster.connect(2);
             cluster.stall(1, 2, LinkKind::Data);
             client.send(&format!("INCR {key}"));
             cluster.advance(ms(50));
             cluster.reset(1, 2);
-            expect_error(&mut client, "-UNKNOWN", ms(700));
+            assert_eq!(client.reply_within(ms(700)).as_deref(), Some("1"));
             assert_eq!(client.call(&format!("GET {key}")), "\"1\"");
-        });
+        },
+    );
 }
 
 /// Node 2 has long had no pong, so the requests become final at the first tick after the link is
 /// lost. The pause makes that tick due at once, while the Peers are still disconnecting.
 #[test]
 fn write_is_answered_if_a_suspected_link_breaks_during_a_pause() {
-    Setup::new().with("partitions: 3").detects(Rule::FinalFollowsDisconnect).run(|cluster| {
+    let setup = Setup::new().with("partitions: 3").class(IN_MEMORY);
+    setup.detects(Rule::FinalFollowsDisconnect).run(|cluster| {
         let key = cluster.key_on(1, "counter");
         // The order of node 2's threads varies.
         for _ in 0..6 {
@@ -86,7 +85,7 @@ fn write_does_not_run_after_its_serving_lease() {
 /// The write arrives when its node leads again, and when later pings have renewed the serving
 /// lease. Only its epoch shows that the sender has abandoned it.
 #[test]
-fn delayed_write_does_not_run_after_unknown() {
+fn delayed_write_does_not_run_after_its_retry() {
     let setup = Setup::new().nodes(4).with("partitions: 4");
     setup.detects(Rule::RevokedRequestsAreRejected).run(|cluster| {
         let key = cluster.key_on(1, "key");
@@ -97,8 +96,8 @@ fn delayed_write_does_not_run_after_unknown() {
         cluster.stall(sender, 1, LinkKind::Data);
         client.send(&format!("SET {key} late"));
         cluster.pause(1);
-        expect_error(&mut client, "-UNKNOWN", seconds(1));
-        assert_eq!(client.call(&format!("GET {key}")), "nil");
+        assert_eq!(client.reply_within(seconds(1)).as_deref(), Some("OK"));
+        assert_eq!(client.call(&format!("DEL {key}")), "1");
 
         cluster.resume(1);
         cluster.advance(ms(400));

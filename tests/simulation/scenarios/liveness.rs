@@ -14,8 +14,9 @@ fn write_on_a_hung_disk_gets_a_reply_even_without_a_successor() {
         // The node exits 20 s after the warning.
         let reason = cluster.wait_for_exit(2);
         assert!(reason.contains("disk"), "{reason}");
+        // Node 1 waits another 5 s for a leader that could have the write's receipt.
         assert!(client.reply().starts_with("-UNKNOWN"));
-        assert!(cluster.now() - begun < seconds(22), "{:?}", cluster.now() - begun);
+        assert!(cluster.now() - begun < seconds(22 + 5), "{:?}", cluster.now() - begun);
     });
 }
 

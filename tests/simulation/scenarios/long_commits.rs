@@ -59,7 +59,7 @@ fn new_leader_completes_a_commit_and_serves_other_keys_meanwhile() {
     setup().detects(Rule::NewLeadersLockStagedKeys).run(|cluster| {
         let mut script = start_commit(cluster, 2, 1_000);
         cluster.kill(1);
-        assert!(script.reply().starts_with("-UNKNOWN"));
+        assert_eq!(script.reply(), "1");
         assert_eq!(cluster.call(2, "INCR other"), "1");
         let mut reader = cluster.connect(2);
         reader.send("GET last");
@@ -162,14 +162,32 @@ fn leader_that_dies_at_any_step_leaves_all_writes_or_none() {
             let leader = cluster.wait_for("a leader", TIMEOUT, || cluster.leader_of("k1", 1));
             let mut client = cluster.connect(leader % 3 + 1);
             assert_eq!(client.call("FLUSHDB"), "OK");
-            client.send_words(&eval(&increments(150), &["k1"]));
+            // A surviving node would run the script again for its client.
+            let mut caller = cluster.connect(leader);
+            caller.send_words(&eval(&increments(150), &["k1"]));
             cluster.advance(ms(delay));
             cluster.kill(leader);
-            client.reply();
             sizes.insert(client.call("DBSIZE"));
             cluster.start(leader);
         }
         assert_eq!(Vec::from_iter(sizes), ["0", "151"]);
+    });
+}
+
+#[test]
+fn script_of_a_surviving_client_runs_once_whichever_step_its_leader_dies_at() {
+    setup().run(|cluster| {
+        quorate_base::rules::use_small_limits();
+        for delay in (20..400).step_by(45) {
+            let leader = cluster.wait_for("a leader", TIMEOUT, || cluster.leader_of("k1", 1));
+            let mut client = cluster.connect(leader % 3 + 1);
+            assert_eq!(client.call("FLUSHDB"), "OK");
+            client.send_words(&eval(&increments(150), &["k1"]));
+            cluster.advance(ms(delay));
+            cluster.kill(leader);
+            assert_eq!([client.reply(), client.call("DBSIZE")], ["1", "151"]);
+            cluster.start(leader);
+        }
     });
 }
 

@@ -280,8 +280,12 @@ fn snapshot_and_failover_contain_nothing_of_an_unfinished_script() {
         assert_eq!(cluster.call(1, "CLUSTER SNAPSHOT"), "1");
         cluster.wait_for_log(1, &["snapshot of partition 0"]);
         cluster.kill(1);
-        assert!(script.reply().starts_with("-UNKNOWN"));
         cluster.start(1);
+        // The script has started again at the next leader.
+        cluster.wait_for("the kill", TIMEOUT, || {
+            (cluster.call(3, "SCRIPT KILL") == "OK").then_some(())
+        });
+        assert!(script.reply().contains("killed"));
         assert_eq!(cluster.call(1, "MGET a b"), r#"["old" "old"]"#);
     });
 }

@@ -58,6 +58,21 @@ fn leader_behind_reset_links_serves_no_stale_read() {
     });
 }
 
+/// A large process takes a while to die. Its sockets collect unread pings meanwhile, so the kernel
+/// resets them.
+#[test]
+fn death_is_noticed_at_once_although_the_busy_connections_are_reset() {
+    Setup::new().detects(Rule::ExitsAreNoticedAtOnce).run(|cluster| {
+        let (key, mut client) = (cluster.key_on(1, "key"), cluster.connect(2));
+        cluster.pause(1);
+        client.send(&format!("INCR {key}"));
+        cluster.advance(ms(200));
+        cluster.kill(1);
+        assert_eq!(client.reply_within(ms(150)).as_deref(), Some("1"));
+        cluster.resume(1);
+    });
+}
+
 #[test]
 fn restarted_node_learns_existing_subscriptions() {
     Setup::new().detects(Rule::SubscriptionsAreResent).run(|cluster| {

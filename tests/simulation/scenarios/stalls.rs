@@ -5,14 +5,14 @@ use crate::scripted::{Condition, FAILOVER, LinkKind, Setup, is_failover_error, m
 use std::time::Duration;
 
 #[test]
-fn write_that_arrives_after_its_unknown_reply_is_not_executed() {
+fn write_that_arrives_after_its_retry_is_not_executed() {
     Setup::new().run(|cluster| {
         let key = cluster.key_on(2, "late");
         let (mut one, mut three) = (cluster.connect(1), cluster.connect(3));
         cluster.stall(1, 2, LinkKind::Data);
         one.send(&format!("SET {key} old"));
         cluster.pause(2);
-        assert!(one.reply().starts_with("-UNKNOWN"));
+        assert_eq!(one.reply(), "OK");
         assert_eq!(three.call(&format!("SET {key} new")), "OK");
         cluster.resume(2);
 
@@ -35,7 +35,7 @@ fn write_that_arrives_after_its_unknown_reply_is_not_executed() {
 }
 
 #[test]
-fn write_that_waits_for_a_lock_is_not_executed_after_its_unknown_reply() {
+fn write_that_waits_for_a_lock_runs_only_as_its_retry() {
     Setup::new().nodes(5).with("partitions: 5").run(|cluster| {
         // The transaction holds its lock on node 1 while the replicas of its other key, on nodes 3
         // to 5, cannot log a vote.
@@ -44,16 +44,16 @@ fn write_that_waits_for_a_lock_is_not_executed_after_its_unknown_reply() {
         [4, 5].into_iter().for_each(|id| cluster.impose(id, Condition::HungDisk));
         holder.send(&mset(&keys, "held"));
         cluster.advance(ms(50));
-        writer.send(&format!("SET {} late", keys[0]));
+        writer.send(&format!("APPEND {} +late", keys[0]));
         cluster.advance(ms(50));
         assert_eq!(cluster.metric(1, "lock_waiters"), 1);
 
         cluster.reset(1, 2);
-        assert!(writer.reply().starts_with("-UNKNOWN"));
+        cluster.advance(ms(700));
         [4, 5].into_iter().for_each(|id| cluster.lift(id, Condition::HungDisk));
-        assert_eq!(holder.reply(), "OK");
+        assert_eq!([holder.reply(), writer.reply()], ["OK", "9"]);
         cluster.wait_idle();
-        assert_eq!(cluster.call(1, &format!("GET {}", keys[0])), "\"held\"");
+        assert_eq!(cluster.call(1, &format!("GET {}", keys[0])), "\"held+late\"");
     });
 }
 

@@ -7,7 +7,7 @@ use crate::plan::PEER_PORT;
 use quorate::net::frame;
 use quorate_transport::socket::network::{self, EndId};
 use quorate_wal::faulty::FaultyDisk;
-use quorate_wire::Packet;
+use quorate_wire::{Attach, Packet};
 
 /// The kinds of connection between two nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -156,6 +156,7 @@ impl Cluster {
             };
             let mut greeting = network::with(|network| network.greeting(accepted.other()).to_vec());
             let found = match frame::first(&mut greeting).ok()?? {
+                Packet::Attach(Attach { index: Attach::SILENT, .. }) => return None,
                 Packet::Attach(_) if kind == LinkKind::Data => LinkKind::Data,
                 Packet::Attach(attach) => LinkKind::DataOf(attach.index),
                 _ if is_dialled_by_smaller => LinkKind::Snapshot,

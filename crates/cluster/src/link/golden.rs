@@ -334,10 +334,10 @@ impl goldenscript::Runner for LinkRunner {
                 writeln!(output, "{decision}")?;
             }
             "closed" => {
-                let in_order = args.key("in_order", true)?;
                 let (stream, reason) = (args.next()?, "its stream ended");
-                self.link.closed(stream, reason, in_order, self.now, &mut effects);
+                self.link.closed(stream, reason, self.now, &mut effects);
             }
+            "exited" => self.link.on_exit(self.now, &mut effects),
             "see" => {
                 let seen = LastSeen { incarnation: Incarnation(args.next()?), generation: 0 };
                 self.link.record_seen(seen, &mut effects);

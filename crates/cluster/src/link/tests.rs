@@ -216,7 +216,7 @@ impl LinkPair {
                 }
             }
             Event::Closed(stream) => {
-                link.closed(stream, "closed", true, self.now, &mut effects);
+                link.closed(stream, "closed", self.now, &mut effects);
             }
         }
         self.apply_effects(side, effects);

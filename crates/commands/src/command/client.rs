@@ -64,6 +64,8 @@ pub struct Client {
     pub sync: SyncOptions,
     /// Whether `CLIENT NO-EVICT` is on.
     pub no_evict: bool,
+    /// Whether `CLIENT MAINT_NOTIFICATIONS` is on.
+    pub accepts_notices: bool,
     /// Whether the client is blocked in a command such as `BLPOP`.
     pub blocked: bool,
     /// The time at which the client connected.
@@ -155,6 +157,7 @@ impl Client {
             is_writable: false,
             sync: SyncOptions::default(),
             no_evict: false,
+            accepts_notices: false,
             blocked: false,
             connected_at: now,
             active_at: now,
@@ -184,6 +187,7 @@ impl Client {
         self.is_writable = false;
         self.sync = SyncOptions::default();
         self.no_evict = false;
+        self.accepts_notices = false;
     }
 
     /// Activates a pending `CLIENT REPLY SKIP`. Call this before each command.
@@ -223,6 +227,7 @@ impl Client {
             is_readonly: self.is_readonly,
             is_writable: self.is_writable,
             no_evict: self.no_evict,
+            accepts_notices: self.accepts_notices,
             topics: self.topics,
             tracking: self.tracking.clone(),
             address: self.address.clone(),
@@ -263,6 +268,8 @@ pub struct ClientInfo {
     pub is_writable: bool,
     /// Whether `CLIENT NO-EVICT` is on.
     pub no_evict: bool,
+    /// Whether `CLIENT MAINT_NOTIFICATIONS` is on.
+    pub accepts_notices: bool,
     /// The number of the client's pub/sub subscriptions, by kind.
     pub topics: TopicCounts,
     /// The client-side caching options set by `CLIENT TRACKING`.

@@ -5,7 +5,8 @@
 //! A program's writes must take effect atomically, which entries in two logs would not. It may
 //! therefore use only one of the following:
 //!
-//! - Any of the thread's partitions that have no log. Its writes are final when it ends.
+//! - Any of the thread's partitions that have no log, if it was sent to one of them. Its writes are
+//!   final when it ends.
 //! - The partition that it was sent to, if that has a log. Its writes go into one entry, and its
 //!   reply waits for the commit.
 //!
@@ -229,6 +230,12 @@ impl<M: StateMachine> InPlace<'_, M> {
     /// Opens a key, or the whole partition, and returns the program's timestamp.
     #[inline(always)]
     fn enter(&mut self, id: PartitionId, key: Option<KeyRef<'_>>) -> Option<Millis> {
+        // The sender takes the absence of a receipt in `home` as proof that nothing has run.
+        if id != self.home
+            && self.bucket.partition(self.home).is_some_and(|home| home.pipeline().is_some())
+        {
+            return None;
+        }
         let partition = self.bucket.partitions.get_mut(id)?;
         let is_logged = partition.pipeline().is_some();
         let is_one_step =

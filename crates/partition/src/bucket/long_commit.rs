@@ -83,6 +83,11 @@ impl LongCommit {
         self.parked.is_none()
     }
 
+    /// Returns the script's request, once its commit has been proposed.
+    pub fn parked(&self) -> Option<Parked> {
+        self.parked
+    }
+
     /// Proposes the chunks of one entry. Returns whether they include the last one.
     fn stage<M: StateMachine>(&mut self, local: &mut LocalReplica<M>, now: Now) -> bool {
         let ScriptEffects { ops, breaks, .. } = &self.effects;

@@ -7,6 +7,7 @@
 
 use super::{Outbox, PartitionSet};
 use crate::Partition;
+use crate::local::Kind;
 use crate::locks::Locks;
 use crate::op::{ExecuteStatus, OpOutcome, OpWaiter, Parked};
 use crate::partition::ReadyOutput;
@@ -14,12 +15,13 @@ use crate::replica::REPLY_BYTES_RETAINED;
 use quorate_base::ids::{Now, PartitionId};
 use quorate_base::rules::{Rule, enabled};
 use quorate_batch::machine::{StateMachine, is_repeatable, too_long};
+use quorate_batch::receipt::{BatchWrites, RECEIPT_REPLY_BYTES_MAX, RequestId, doubt, put_reply};
 use quorate_batch::refusal::Refusal;
 use quorate_batch::{Batch, Replies};
 use quorate_store::tables::Access;
-use quorate_txn::protocol::{LockRequest, Ticket};
+use quorate_txn::protocol::{LockRequest, Participants, Ticket};
 use quorate_txn::timeout_clock::TimeoutClock;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::marker::PhantomData;
 
 /// A batch that is waiting for some of its replies.
@@ -34,12 +36,40 @@ pub(super) struct ParkedBatch {
     late: Vec<u8>,
     places: Vec<(u32, u32)>,
     holes: usize,
+    /// Set if the batch comes from another node, and some of its operations may wait for locks.
+    receipts: Option<Box<BatchReceipts>>,
+}
+
+/// The size in bytes up to which a read's reply is logged without a look at the keys of its batch.
+const UNCHECKED_READ_BYTES_MAX: usize = 256;
+
+/// The progress of a batch's receipts.
+#[derive(Debug)]
+struct BatchReceipts {
+    request: RequestId,
+    /// Whether each operation's reply is in a receipt. Empty while no operation waits for a lock,
+    /// because no second receipt can follow then.
+    is_logged: Vec<bool>,
 }
 
 impl ParkedBatch {
     /// Creates a parked batch in which `holes` operations have no final reply yet.
     pub(super) fn new(batch: Batch, replies: Replies, holes: usize) -> ParkedBatch {
-        ParkedBatch { batch, replies, late: Vec::new(), places: Vec::new(), holes }
+        ParkedBatch { batch, replies, late: Vec::new(), places: Vec::new(), holes, receipts: None }
+    }
+
+    /// Returns an operation's reply so far, which is empty if the operation has not run.
+    fn reply(&self, index: usize) -> &[u8] {
+        match self.places.get(index) {
+            None | Some(&NO_LATE_REPLY) => self.replies.get(index),
+            Some(&(start, end)) => &self.late[start as usize..end as usize],
+        }
+    }
+
+    /// Returns whether an operation has been returned unexecuted.
+    fn is_returned(&self, index: usize) -> bool {
+        let Replies { not_leader, deferred, .. } = &self.replies;
+        not_leader.contains(&(index as u32)) || deferred.contains(&(index as u32))
     }
 
     /// Replaces an operation's reply with the bytes of `late` from `start` on. Returns false if the
@@ -107,6 +137,11 @@ impl<M: StateMachine> Parking<M> {
             Some(place) => self.places[place as usize].1 = Some(waiting),
             None => self.places.push((parked.generation, Some(waiting))),
         }
+    }
+
+    fn get(&self, parked: Parked) -> Option<&ParkedBatch> {
+        let (generation, waiting) = self.places.get(parked.place as usize)?;
+        waiting.as_ref().filter(|_| *generation == parked.generation)
     }
 
     #[inline]
@@ -198,7 +233,15 @@ impl<M: StateMachine> Parking<M> {
             Some(ExecuteStatus::Held) => {
                 // A held reply is filled twice: now, and when its outcome is known.
                 waiting.holes += 1;
+                let writes = M::access(op.head.code) == Access::Write;
+                let receipts = waiting.receipts.take_if(|_| writes);
                 self.fill(waiter, &reply, out);
+                if let Some(mut receipts) = receipts {
+                    if enabled(Rule::LockWaitersHaveReceipts) {
+                        self.log_receipt(partition, waiter, &mut receipts);
+                    }
+                    self.batch(waiter.parked).receipts = Some(receipts);
+                }
             }
             // The reply arrives with the commit.
             Some(ExecuteStatus::Proposed) => {}
@@ -208,6 +251,94 @@ impl<M: StateMachine> Parking<M> {
                 unreachable!("a granted operation checks no lock, and has no allowance")
             }
         }
+    }
+
+    /// Logs the receipts of another node's batch, which has just been parked. Each is in the same
+    /// entry as its writes, so this must precede the next flush.
+    pub fn log_receipts(
+        &mut self,
+        partitions: &mut PartitionSet<M>,
+        parked: Parked,
+        request: RequestId,
+    ) {
+        let may_wait = !self.tickets.is_empty();
+        // A long script in a partition without a log has completed already.
+        let Some(count) = self.get_mut(parked).map(|waiting| waiting.replies.len()) else { return };
+        let is_logged = if may_wait { vec![false; count] } else { Vec::new() };
+        let (mut receipts, mut seen) = (BatchReceipts { request, is_logged }, Participants::new());
+        let mut queued = None;
+        for index in (0..count).rev() {
+            let head = self.batch(parked).batch.head(index);
+            let last = OpWaiter { parked, index: index as u32 };
+            if M::access(head.code) == Access::Write
+                && !seen.contains(&head.partition)
+                && self.has_run(last, &mut queued)
+                && let Some(partition) = partitions.get_mut(head.partition)
+            {
+                seen.push(head.partition);
+                self.log_receipt(partition, last, &mut receipts);
+            }
+        }
+        self.batch(parked).receipts = may_wait.then(|| Box::new(receipts));
+    }
+
+    /// Logs the replies of a batch's operations on one partition, up to the write `last`, unless an
+    /// earlier receipt has them.
+    ///
+    /// The reads are included, because they cannot be repeated after the write. In `GET a`, `INCR a`,
+    /// a second `GET` would see the increment. A long reply is worth the check whether that can happen.
+    fn log_receipt(
+        &self,
+        partition: &mut Partition<M>,
+        last: OpWaiter,
+        receipts: &mut BatchReceipts,
+    ) {
+        let (id, mut queued) = (partition.id(), None);
+        // Without an open entry, the writes have changed nothing.
+        let Kind::Replicated(log) = &mut partition.local.kind else { return };
+        let Some(waiting) = self.get(last.parked).filter(|_| log.has_open_entry()) else { return };
+        let own = (0..=last.index as usize).filter(|at| waiting.batch.head(*at).partition == id);
+        let mut written = None;
+        log.log_receipt(receipts.request, |receipt| {
+            for (position, index) in own.enumerate() {
+                let head = waiting.batch.head(index);
+                let writes = M::access(head.code) == Access::Write;
+                if receipts.is_logged.get(index) == Some(&true)
+                    || !self.has_run(OpWaiter { index: index as u32, ..last }, &mut queued)
+                    || !writes && !enabled(Rule::ReceiptsIncludeReads)
+                    || !writes
+                        && waiting.reply(index).len() > UNCHECKED_READ_BYTES_MAX
+                        && !written
+                            .get_or_insert_with(|| BatchWrites::of::<M>(&waiting.batch))
+                            .may_affect::<M>(&waiting.batch.op(index))
+                {
+                    continue;
+                }
+                if let Some(is_logged) = receipts.is_logged.get_mut(index) {
+                    *is_logged = true;
+                }
+                let (mut reply, mut error) = (waiting.reply(index), Vec::new());
+                if reply.len() > RECEIPT_REPLY_BYTES_MAX {
+                    M::refuse(&doubt::<M>(head), &mut error);
+                    reply = &error;
+                }
+                put_reply(receipt, position, reply);
+            }
+        });
+    }
+
+    /// Returns whether an operation has run. `queued` caches the indices of its batch's operations
+    /// that wait for locks.
+    fn has_run(&self, op: OpWaiter, queued: &mut Option<BTreeSet<u32>>) -> bool {
+        let Some(waiting) = self.get(op.parked) else { return false };
+        let find_queued = || {
+            let own = self.tickets.values().filter(|(other, ..)| other.parked == op.parked);
+            own.map(|(other, ..)| other.index).collect()
+        };
+        // Some internal operations have an empty reply.
+        !waiting.reply(op.index as usize).is_empty()
+            || !waiting.is_returned(op.index as usize)
+                && !queued.get_or_insert_with(find_queued).contains(&op.index)
     }
 
     /// Rejects the operations that have waited too long for their locks.
@@ -245,12 +376,11 @@ impl<M: StateMachine> Parking<M> {
                 }
                 OpOutcome::Skipped => self.skip_read(waiter, out),
                 OpOutcome::NotLeader => self.redirect_in_order(partitions, waiter, out),
-                OpOutcome::Unknown if self.may_write(waiter) => {
-                    self.refuse(waiter, &Refusal::Unknown(id), out)
+                OpOutcome::Unknown if self.writes_from(waiter) => {
+                    let head = self.batch(waiter.parked).batch.head(waiter.index as usize);
+                    self.refuse(waiter, &doubt::<M>(head), out)
                 }
-                OpOutcome::Unknown | OpOutcome::LeadershipLost => {
-                    self.refuse(waiter, &Refusal::LeadershipLost(id), out)
-                }
+                OpOutcome::Unknown => self.redirect_in_order(partitions, waiter, out),
             }
         }
         turn.replies.clear();
@@ -262,8 +392,14 @@ impl<M: StateMachine> Parking<M> {
         }
     }
 
-    fn may_write(&mut self, waiter: OpWaiter) -> bool {
-        M::access(self.batch(waiter.parked).batch.head(waiter.index as usize).code) == Access::Write
+    /// Returns whether an operation, or a later one of its batch on the same partition, writes. A
+    /// read that precedes such a write cannot be retried, because it could see the write.
+    fn writes_from(&mut self, waiter: OpWaiter) -> bool {
+        let ParkedBatch { batch, replies, .. } = self.batch(waiter.parked);
+        let first = waiter.index as usize;
+        (first..replies.len()).map(|index| batch.head(index)).any(|head| {
+            head.partition == batch.head(first).partition && M::access(head.code) == Access::Write
+        })
     }
 
     /// Returns the batch of the operation that waits for a lock with this ticket.
@@ -379,18 +515,10 @@ impl<M: StateMachine> Parking<M> {
     /// Marks a waiting read as skipped, so that the Session retries it. Fails the read instead if
     /// its batch later writes to the same partition.
     fn skip_read(&mut self, waiter: OpWaiter, out: &mut Outbox) {
-        let waiting = self.batch(waiter.parked);
-        let index = waiter.index as usize;
-        let head = waiting.batch.head(index);
-        // A retried read would see the client's later writes.
-        let is_followed =
-            (index + 1..waiting.replies.len()).map(|later| waiting.batch.head(later)).any(
-                |later| later.partition == head.partition && M::access(later.code) == Access::Write,
-            );
-        if is_followed {
+        if self.writes_from(waiter) {
             return self.refuse(waiter, &Refusal::ReplyBudgetExceeded, out);
         }
-        waiting.replies.deferred.push(waiter.index);
+        self.batch(waiter.parked).replies.deferred.push(waiter.index);
         self.close(waiter.parked, 1, out);
     }
 

@@ -311,7 +311,7 @@ impl SingleNodeBucket {
     }
 
     fn unlock(&mut self, txn: TxnId) {
-        let decide = Decide { txn, decision: Decision::Abort, primary: PARTITION, deciding: false };
+        let decide = Decide::announce(txn, Decision::Abort, PARTITION);
         self.deliver(ToPartition::Decide(decide));
     }
 }

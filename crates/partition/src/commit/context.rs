@@ -3,7 +3,7 @@
 //! Nothing here needs leader-only state, such as locks. A deposed leader can therefore still report
 //! the results of the entries that it proposed.
 
-use super::{Confirmations, SentReplies};
+use super::Confirmations;
 use crate::effect::PartitionEffect;
 use crate::local::LocalReplica;
 use crate::proposals::Completion;
@@ -19,7 +19,6 @@ use quorate_txn::protocol::{Decide, Decision, ToCoordinator, ToPartition, TxnSta
 /// A partition without its leader's state, borrowed for one message, tick or ready cycle.
 pub(crate) struct CommitContext<'a, M> {
     pub(crate) local: &'a mut LocalReplica<M>,
-    pub(crate) sent_replies: &'a mut SentReplies,
     pub(crate) confirmations: &'a mut Confirmations,
     pub(crate) now: Now,
     pub(crate) effects: &'a mut Vec<PartitionEffect>,
@@ -93,7 +92,8 @@ impl<M: StateMachine> CommitContext<'_, M> {
         let synced = committed.is_some_and(|intent| intent.synced);
         let confirm_to =
             committed.map(|intent| intent.query_targets(self.local.id)).unwrap_or_default();
-        pipeline.queue_marker(OutcomeMarker { txn, decision, synced, confirm_to });
+        let receipt = committed.map(|intent| intent.receipt.clone()).unwrap_or_default();
+        pipeline.queue_marker(OutcomeMarker { txn, decision, synced, confirm_to, receipt });
         if committed.is_some_and(|intent| !intent.notifications.is_empty()) {
             pipeline.hasten_markers();
         }
@@ -141,7 +141,7 @@ impl<M: StateMachine> CommitContext<'_, M> {
                 let replies = self.local.replica.replies_of(txn);
                 self.vote(txn, Some(replies));
             }
-            (None, TxnStatus::Committed) => match self.sent_replies.get(txn) {
+            (None, TxnStatus::Committed) => match self.local.replica.committed_replies(txn) {
                 Some(replies) => self.vote(txn, Some(replies)),
                 None => self.send_decided(txn, Decision::Commit),
             },
@@ -160,7 +160,8 @@ impl<M: StateMachine> CommitContext<'_, M> {
         decision: Decision,
         participant: PartitionId,
     ) {
-        let decide = Decide { txn, decision, primary: self.local.id, deciding: false };
+        let decide =
+            Decide { txn, decision, primary: self.local.id, deciding: false, is_recovered: true };
         self.send(participant, ToPartition::Decide(decide));
     }
 

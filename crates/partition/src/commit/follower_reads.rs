@@ -66,7 +66,10 @@ impl FollowerReads {
                 || !enabled(Rule::FollowerReadsWaitForTheLog)
             {
                 if enabled(Rule::FollowerReadsCarryCommits) {
-                    follower_read.committed.iter().for_each(|txn| local.replica.apply_early(*txn));
+                    // This replica may have to log these outcomes as the next leader.
+                    for txn in follower_read.committed {
+                        local.replica.apply_and_reply(txn, true);
+                    }
                 }
                 let Lock { txn, mode, part, .. } = follower_read.lock;
                 let images = local.replica.engine.key_snapshots(&part.locks, timestamp);

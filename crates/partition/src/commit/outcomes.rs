@@ -17,7 +17,7 @@ impl Leader {
         decide: Decide,
         cx: &mut CommitContext<'_, M>,
     ) {
-        let Decide { txn, decision, primary, deciding } = decide;
+        let Decide { txn, decision, primary, deciding, is_recovered } = decide;
         if cx.local.kind.has_log() && !deciding {
             let has_intent = cx.local.replica.txns.intents().contains_key(&txn);
             match decision {
@@ -28,7 +28,7 @@ impl Leader {
                     return self.release_finished(txn, cx);
                 }
                 _ if has_intent && self.locks.has_intent(txn) => {
-                    return self.act_on_outcome(txn, decision, cx);
+                    return self.act_on_outcome(txn, decision, is_recovered, cx);
                 }
                 // The outcome is already known, and its marker is about to be logged.
                 _ if has_intent => return,
@@ -81,24 +81,26 @@ impl Leader {
         cx.local.replica.prefetch_intents(unanimous.iter().copied());
         for txn in unanimous.drain(..) {
             if self.is_in_doubt(txn, cx.local) {
-                self.act_on_outcome(txn, Decision::Commit, cx);
+                self.act_on_outcome(txn, Decision::Commit, false, cx);
             }
         }
         self.exchange.unanimous = unanimous;
     }
 
     /// Acts on an intent's outcome immediately: applies a commit, queues the marker and releases
-    /// the locks.
+    /// the locks. If the outcome `is_recovered`, the Coordinator may have missed the vote and its
+    /// replies.
     pub(super) fn act_on_outcome<M: StateMachine>(
         &mut self,
         txn: TxnId,
         decision: Decision,
+        is_recovered: bool,
         cx: &mut CommitContext<'_, M>,
     ) {
-        match (decision, self.exchange.close(txn)) {
+        let may_lack_replies = is_recovered && self.is_in_doubt(txn, cx.local);
+        match (decision, self.exchange.close(txn) || may_lack_replies) {
             (Decision::Commit, true) => {
-                let replies = cx.local.replica.apply_and_reply(txn);
-                cx.sent_replies.insert(txn, &replies);
+                let replies = cx.local.replica.apply_and_reply(txn, txn.node != cx.local.node);
                 cx.vote(txn, Some(replies));
             }
             (Decision::Commit, false) => cx.local.replica.apply_early(txn),
@@ -130,7 +132,8 @@ impl Leader {
         cx: &mut CommitContext<'_, M>,
     ) {
         let (primary, deciding) = (cx.local.id, false);
-        let completion = Completion::Decide(Decide { txn, decision, primary, deciding });
+        let completion =
+            Completion::Decide(Decide { txn, decision, primary, deciding, is_recovered: true });
         self.propose(Mutation::Decide(txn, decision), completion, cx);
     }
 

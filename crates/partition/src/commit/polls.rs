@@ -98,7 +98,7 @@ impl Leader {
         for participant in intent.participants.clone().into_iter().filter(|id| *id != own) {
             cx.send_decision(txn, Decision::Commit, participant);
         }
-        self.act_on_outcome(txn, Decision::Commit, cx);
+        self.act_on_outcome(txn, Decision::Commit, true, cx);
     }
 
     /// Aborts an attempt that a voter has rejected.
@@ -113,7 +113,7 @@ impl Leader {
         let Some(intent) = cx.local.replica.txns.intents().get(&txn) else { return };
         let mut others = intent.participants.clone();
         others.retain(|id| *id != cx.local.id);
-        self.act_on_outcome(txn, Decision::Abort, cx);
+        self.act_on_outcome(txn, Decision::Abort, true, cx);
         for requester in others {
             self.propose(
                 Mutation::Decide(txn, Decision::Abort),

@@ -8,6 +8,7 @@ use crate::replica::Mutation;
 use quorate_base::ids::{Millis, TxnId};
 use quorate_base::rules::{Rule, enabled};
 use quorate_batch::machine::{StateMachine, constant_replies};
+use quorate_batch::receipt::RequestId;
 use quorate_batch::refusal::Refusal;
 use quorate_store::tables::Access;
 use quorate_txn::coordinator::{DECIDE_MAX_MS, PREPARING_MAX_MS};
@@ -208,8 +209,8 @@ impl Leader {
     ///
     /// A transaction with no other participant does not, because the log orders it like a single
     /// operation. Nor does a prepare that is rejected here, for lack of memory, because the
-    /// cluster's role forbids it, or because its replies may be too large. The Coordinator is then
-    /// sent the reason.
+    /// cluster's role forbids it, or because its replies or receipts may be too large. The
+    /// Coordinator is then sent the reason.
     fn propose_prepare<M: StateMachine>(
         &mut self,
         mut prepare: Box<Prepare>,
@@ -224,6 +225,13 @@ impl Leader {
             && let Some(refusal) = cx.local.restrict_prepare(&prepare.part)
         {
             cx.reply(txn, rejected(refusal));
+            return false;
+        }
+        // The Coordinator's oldest transaction always passes, because the release waits for it.
+        if txn.sequence > prepare.done_below
+            && !cx.local.replica.receipts.has_room(RequestId::from(txn).origin, prepare.done_below)
+        {
+            cx.refuse(txn);
             return false;
         }
         if is_sole && cx.local.kind.executes_ahead() {

@@ -350,7 +350,7 @@ impl Script {
                 let own = if deciding { to.0 } else { 1 };
                 let primary = PartitionId(args.key("primary", own)?);
                 let DecisionArg(decision) = args.next()?;
-                ToPartition::Decide(Decide { txn, decision, primary, deciding })
+                ToPartition::Decide(Decide { deciding, ..Decide::announce(txn, decision, primary) })
             }
             "confirm" => ToPartition::Confirm { txn, term: Term(args.key("term", 1)?) },
             "resolve" => {

@@ -155,7 +155,13 @@ impl goldenscript::Runner for Script {
             "mark" => {
                 let (TxnArg(txn), DecisionArg(decision)) = (args.next()?, args.next()?);
                 let confirm_to = Default::default();
-                self.markers.push(OutcomeMarker { txn, decision, synced: false, confirm_to });
+                self.markers.push(OutcomeMarker {
+                    txn,
+                    decision,
+                    synced: false,
+                    confirm_to,
+                    receipt: Vec::new(),
+                });
             }
             "applied" => {
                 let from = PartitionId(args.key("from", 9)?);

@@ -74,8 +74,7 @@ impl<M: StateMachine> Partition<M> {
             false => self.local.replica.last_timestamp(),
         };
         let pipeline = self.local.kind.logged();
-        let unproposed =
-            pipeline.propose_entry(self.local.replica.tables_mut(), timestamp, now.mono);
+        let unproposed = pipeline.propose_entry(self.local.replica.tables_mut(), timestamp);
         if !unproposed.is_empty() {
             self.reject_unproposed(unproposed, now, effects, turn);
         }
@@ -259,6 +258,11 @@ impl<M: StateMachine> Partition<M> {
                     outcomes.push((waiter, outcome));
                     run += 1;
                 }
+                Completion::Receipt(waiter, request) => {
+                    cx.local.answer_receipt_query(*request, &mut replies.bytes);
+                    replies.end();
+                    outcomes.push((waiter, OpOutcome::Replied(replies.len() as u32 - 1)));
+                }
                 completion => {
                     let (completion, applied) = match (completion, others.next()) {
                         (Completion::Executed(txn, replies), _) => {
@@ -382,7 +386,7 @@ impl<M: StateMachine> Partition<M> {
         let Some(leader) = self.leader.take() else { unreachable!("only a leader steps down") };
         let pipeline = self.local.kind.logged();
         pipeline.undo(self.local.replica.tables_mut());
-        let unproposed = pipeline.step_down();
+        let unproposed = pipeline.step_down(now.mono);
         turn.leadership_change = Some(false);
         leader.step_down(&mut self.split(now, effects).1);
         self.record_events(false, &mut turn.events);

@@ -46,6 +46,7 @@ impl<M: StateMachine> Partition<M> {
         // A script may have committed in the last entry.
         self.local.replica.finish_staged();
         self.local.replica.staged.discard();
+        self.local.replica.receipts = Default::default();
         self.local.replica.txns.linger(LINGER);
         self.become_leader(term, now, effects, turn);
         true

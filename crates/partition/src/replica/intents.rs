@@ -32,6 +32,10 @@ pub struct Intent {
     /// Whether the participants' leaders exchange votes directly. See
     /// [`quorate_txn::protocol::Prepare::is_direct`].
     pub is_direct: bool,
+    /// The replies of the writes as a receipt, if this replica has applied them ahead of the log and
+    /// the Coordinator may lack them. They are logged with the outcome.
+    #[serde(default, with = "serde_bytes")]
+    pub(crate) receipt: Vec<u8>,
     /// Whether this replica has sent tracking clients the keys that the intent writes. It is not
     /// part of the replicated state.
     #[serde(skip)]

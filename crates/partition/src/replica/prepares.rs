@@ -8,6 +8,7 @@ use quorate_base::ids::{Millis, PartitionId, TxnId};
 use quorate_base::rules::{Rule, enabled};
 use quorate_batch::encoded_ops::EncodedOps;
 use quorate_batch::machine::{CostLimit, StateMachine, constant_replies};
+use quorate_batch::receipt::{read_replies, receipt_of};
 use quorate_batch::{BatchRef, Replies};
 use quorate_store::events::TxnStage;
 use quorate_txn::prepared_part::{LockRequests, PackedLockRequests, PrepareHead};
@@ -133,6 +134,7 @@ impl<M: StateMachine> Replica<M> {
             since,
             writes,
             is_direct: head.is_direct,
+            receipt: Vec::new(),
             is_announced: false,
             notifications: Vec::new(),
         };
@@ -200,9 +202,24 @@ impl<M: StateMachine> Replica<M> {
     }
 
     /// Applies a committed intent before its outcome is logged, and returns the replies for the
-    /// waiting client.
-    pub(crate) fn apply_and_reply(&mut self, txn: TxnId) -> Replies {
-        self.apply_ahead(txn, Engine::write_and_reply).unwrap_or_default()
+    /// waiting client. The intent retains them if the Coordinator `may_miss` them.
+    pub(crate) fn apply_and_reply(&mut self, txn: TxnId, may_miss: bool) -> Replies {
+        let replies = self.apply_ahead(txn, Engine::write_and_reply).unwrap_or_default();
+        if may_miss && !replies.is_empty() && enabled(Rule::CommitsHaveReceipts) {
+            self.txns.hold_receipt(txn, receipt_of(&replies));
+        }
+        replies
+    }
+
+    /// Returns the replies of a committed transaction, if they were retained.
+    pub(crate) fn committed_replies(&self, txn: TxnId) -> Option<Replies> {
+        let receipt = match self.txns.intents().get(&txn) {
+            Some(intent) => &intent.receipt,
+            None => self.receipts.find(txn.into())?,
+        };
+        let mut replies = Replies::default();
+        read_replies(receipt)?.values().for_each(|reply| replies.push(reply));
+        (!replies.is_empty()).then_some(replies)
     }
 
     /// Passes an intent's writes to `apply`, and holds their keyspace events.

@@ -80,6 +80,9 @@ impl<M: StateMachine> Replica<M> {
             .by_coordinator
             .iter()
             .for_each(|(id, ends)| put_value(out, BlockKind::FinishedTxns, &(id.node, ends)));
+        if enabled(Rule::SnapshotsKeepReceipts) {
+            self.receipts.put_blocks(out);
+        }
         if let Some(copy) = self.engine.tables.eventual() {
             pages::put_value(out, pages::BlockKind::Watermark, &copy.progress);
         }
@@ -229,6 +232,7 @@ impl<M: StateMachine> Replica<M> {
         {
             show(format!("ends {node} {incarnation:?} {below} {ended:?} {earlier:?}").as_bytes());
         }
+        self.receipts.describe(show);
         let hasher = self.engine.tables.hasher();
         for (index, chunk) in self.staged.chunks.iter().enumerate() {
             let (is_committed, digest) = (self.staged.is_committed, hasher.digest(chunk));

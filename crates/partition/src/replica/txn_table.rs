@@ -76,12 +76,6 @@ impl TxnTable {
         self.finished.is_finished(txn) || self.reported_finished.is_finished(txn)
     }
 
-    /// Returns whether the Coordinator has reported this attempt as finished
-    /// ([`TxnTable::done_below`]).
-    pub(crate) fn is_reported_finished(&self, txn: TxnId) -> bool {
-        self.reported_finished.is_finished(txn)
-    }
-
     /// Returns whether the log alone prevents this attempt from preparing.
     pub(crate) fn is_finished_in_log(&self, txn: TxnId) -> bool {
         self.finished.is_finished(txn)
@@ -220,6 +214,13 @@ impl TxnTable {
     pub(super) fn hold_notifications(&mut self, txn: TxnId, mut events: Vec<KeyEvent>) {
         if let Some(intent) = self.intents.get_mut(&txn) {
             intent.notifications.append(&mut events);
+        }
+    }
+
+    /// Stores the receipt of an applied intent until its outcome is logged.
+    pub(super) fn hold_receipt(&mut self, txn: TxnId, receipt: Vec<u8>) {
+        if let Some(intent) = self.intents.get_mut(&txn) {
+            intent.receipt = receipt;
         }
     }
 

@@ -72,15 +72,19 @@ pub(crate) fn prepare_arrives_after_poll() -> Result<(), String> {
     run.finish_and_check()
 }
 
-/// A vote is lost, and the voter's next leader commits the attempt. The Coordinator knows of
-/// neither event, and polls the former leader.
+/// A vote is lost, and so is that of the voter's next leader, which commits the attempt. The
+/// Coordinator knows of none of this, and polls the former leader.
 pub(crate) fn a_former_leader_is_polled() -> Result<(), String> {
     let (mut run, _) = Run::with_a_vote_held()?;
     run.hold_announcements(COORDINATOR);
+    run.hold(bucket(2), COORDINATOR_ACTOR);
     run.elect(2, PartitionId(1))?;
     run.until(SOON_MS, |run| !run.has_intent(0))?;
-    run.world.queues.remove(&(bucket(1), COORDINATOR_ACTOR));
-    run.world.slow.remove(&(bucket(1), COORDINATOR_ACTOR));
+    run.pass_time(MOMENT_MS);
+    for leader in [bucket(1), bucket(2)] {
+        run.world.queues.remove(&(leader, COORDINATOR_ACTOR));
+        run.world.slow.remove(&(leader, COORDINATOR_ACTOR));
+    }
     run.suspect_briefly(1);
     run.pass_time(MOMENT_MS);
     run.finish_and_check()

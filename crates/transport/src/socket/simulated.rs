@@ -281,3 +281,6 @@ pub fn limit_unsent(_: &TcpStream, _: u32) -> io::Result<()> {
 
 /// Does nothing, like [`limit_unsent`].
 pub fn limit_unread(_: &TcpStream, _: usize) {}
+
+/// Does nothing, because the simulated network forgets no connection.
+pub fn keep_alive(_: &TcpStream, _: std::time::Duration) {}

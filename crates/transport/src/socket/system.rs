@@ -55,3 +55,11 @@ pub fn limit_unread(stream: &TcpStream, bytes: usize) {
     // Linux doubles the value. The call fails only if the connection has ended.
     let _ = socket2::SockRef::from(stream).set_recv_buffer_size(bytes / 2);
 }
+
+/// Makes the kernel probe the connection when it has been idle for `interval`, so that a firewall
+/// does not forget it. The other process receives nothing.
+pub fn keep_alive(stream: &TcpStream, interval: std::time::Duration) {
+    let probes = socket2::TcpKeepalive::new().with_time(interval);
+    // The call fails only if the connection has ended.
+    let _ = socket2::SockRef::from(stream).set_tcp_keepalive(&probes);
+}

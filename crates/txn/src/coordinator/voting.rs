@@ -19,20 +19,25 @@ use super::{
 };
 use crate::protocol::{Decision, Mode, ToPartition, TxnResult};
 use quorate_base::ids::{Now, PartitionId, TxnId};
+use quorate_base::rules::{Rule, enabled, limit};
 use quorate_batch::Replies;
 use quorate_batch::machine::{StateMachine, constant_replies};
+use quorate_batch::receipt::release_threshold;
 use quorate_batch::refusal::Refusal;
 
-/// The interval between polls, in ms. It is shorter than the delay before a new leader resolves
-/// inherited intents, because the replies of an applied intent cannot be recomputed.
+/// The most transactions whose receipts wait for the watermark. It stops at one slow transaction, so
+/// the receipts of later ones are released individually.
+const LAG_MAX: usize = 256;
+
+/// The interval between polls, in ms.
 const POLL_INTERVAL_MS: u64 = 100;
 
 /// The interval between polls after a wound, in ms. It is longer because no leader was lost, and
 /// each poll makes a voter recompute a possibly expensive vote.
 const WOUND_POLL_INTERVAL_MS: u64 = 1_000;
 
-/// How long to wait for the replies of an attempt that is known to be committed, in ms. After a
-/// leadership transfer, the old leader's message may arrive later than the new leader's.
+/// How long to wait for replies that have no receipt, once the attempt is known to be committed, in
+/// ms. After a leadership transfer, the old leader's message may arrive later than the new leader's.
 const REPLIES_WAIT_MS: u64 = 1_000;
 
 /// The state of the vote on one attempt.
@@ -109,12 +114,18 @@ impl<M: StateMachine> Transactions<M> {
         replies: Replies,
         effects: &mut Vec<TxnEffect>,
     ) {
+        let is_far_ahead = id.sequence.saturating_sub(self.done_below())
+            > limit(LAG_MAX, 16) as u64
+            && enabled(Rule::ReleasesOvertakeSlowTransactions);
         let Some(txn) = self.active.current(id) else { return };
         let Phase::Voting(votes) = &mut txn.phase else { return };
         if !received(&mut votes.waiting, partition) {
             return;
         }
         if txn.request.mode == Mode::Write {
+            if replies.bytes.len() >= release_threshold() || is_far_ahead && !replies.is_empty() {
+                effects.push(TxnEffect::Partition(partition, ToPartition::Received { txn: id }));
+            }
             votes.replies.push((partition, replies));
         }
         if !votes.waiting.is_empty() {
