@@ -19,6 +19,12 @@ if [[ ! -x $into/venv/bin/python ]] || ! is_installed "$into/venv"; then
     printf '%s\n' "$wanted" >"$into/venv/wanted"
 fi
 
+# A second version of redis-py cannot share the environment with the first.
+if [[ $1 == frameworks && ! -d $into/redis-py-8/redis-8.2.1.dist-info ]]; then
+    "$into/venv/bin/python" -m pip install --quiet --disable-pip-version-check --no-warn-conflicts \
+        --upgrade --target "$into/redis-py-8" redis==8.2.1
+fi
+
 [[ -f $from/package.json ]] || exit 0
 if ! command -v node >/dev/null || ! command -v npm >/dev/null; then
     echo "SKIPPED: the packages for Node.js, because node or npm is not installed" >&2

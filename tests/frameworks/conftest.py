@@ -13,7 +13,7 @@ class ClusterScheduling(LoadScopeScheduling):
 
     def _split_scope(self, nodeid):
         module = nodeid.partition("::")[0]
-        if module.endswith(("test_failover.py", "test_queues.py")):
+        if module.endswith(("test_exactly_once.py", "test_failover.py", "test_queues.py")):
             return nodeid  # Each of these tests has its own cluster.
         return f"{module}-kills" if "[kills" in nodeid else module
 
