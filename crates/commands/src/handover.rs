@@ -26,8 +26,9 @@ pub const CLOSE_AFTER: Duration = Duration::from_secs(2);
 /// A client that has sent nothing for this many ms would not read a notification in time.
 const IDLE_MS: u64 = 1_000;
 
-/// The libraries that send a blocked command again after its connection has closed.
-const RESENDING_LIBRARIES: [&str; 2] = ["ioredis", "go-redis"];
+/// The only library that is notified. The others resend their commands after a graceful close, and
+/// node-redis crashes on a notification without an endpoint.
+const NOTIFIED_LIBRARY: &str = "redis-py";
 
 /// Returns whether a client should be notified instead of closed. `awaits_request` is false while
 /// one of its requests is running.
@@ -35,14 +36,9 @@ pub fn needs_notice(client: &ClientInfo, awaits_request: bool, now: Millis) -> b
     let is_reading = !awaits_request
         || client.topics.any()
         || now.0.saturating_sub(client.active_at.0) < IDLE_MS;
+    let accepts = client.accepts_notices && client.lib_name.starts_with(NOTIFIED_LIBRARY);
     // A cluster-mode client follows redirections instead.
-    client.accepts_notices && client.resp3 && !client.is_cluster_mode && is_reading
-}
-
-/// Returns whether a notified client's blocked command should time out early, so that the client can
-/// reconnect. Closing is better for a library that resends, because its caller then sees nothing.
-pub fn needs_timeout(client: &ClientInfo) -> bool {
-    !RESENDING_LIBRARIES.iter().any(|name| client.lib_name.starts_with(name))
+    accepts && client.resp3 && !client.is_cluster_mode && is_reading
 }
 
 /// Returns the notification of `node`. Its id is the sequence number, by which a client's

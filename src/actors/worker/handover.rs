@@ -2,9 +2,7 @@
 //! the decisions.
 
 use super::WorkerState;
-use quorate_commands::handover::{
-    CLOSE_AFTER, UNBLOCK_AFTER, moving_notice, needs_notice, needs_timeout,
-};
+use quorate_commands::handover::{CLOSE_AFTER, UNBLOCK_AFTER, moving_notice, needs_notice};
 use std::rc::Rc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -36,7 +34,7 @@ pub async fn hand_over_clients(worker: Rc<WorkerState>) {
                 entry.signal.raise();
                 return false;
             }
-            if begun.elapsed() >= UNBLOCK_AFTER && needs_timeout(&entry.info.borrow()) {
+            if begun.elapsed() >= UNBLOCK_AFTER {
                 worker.blocked.unblock(*id, false);
                 // A subscriber that waits for a message reconnects only after it has read one.
                 if entry.info.borrow().topics.any()

@@ -28,7 +28,7 @@ fn clients_that_ask_for_it_get_time_to_leave_a_node_that_stops_or_drains() {
     for stops in [true, false] {
         Setup::new().run(|cluster| {
             let mut idle = accepting(cluster, "redis-py");
-            let [mut blocked, mut resending] = ["redis-py", "ioredis"].map(|library| {
+            let [mut blocked, mut resending] = ["redis-py", "node-redis"].map(|library| {
                 let mut client = accepting(cluster, library);
                 client.send("BRPOP jobs 0");
                 client
@@ -42,13 +42,13 @@ fn clients_that_ask_for_it_get_time_to_leave_a_node_that_stops_or_drains() {
             }
             cluster.advance(ms(500));
             assert_eq!(busy.call("PING"), "PONG");
-            [&mut busy, &mut blocked, &mut resending].into_iter().for_each(assert_notified);
-            assert_eq!([idle.reply(), plain.reply()], [CLOSED; 2]);
+            [&mut busy, &mut blocked].into_iter().for_each(assert_notified);
+            assert_eq!([idle.reply(), plain.reply(), resending.reply()], [CLOSED; 3]);
             // A client leaves half a second after the notification, and is served until then.
             assert_eq!(blocked.reply_within(ms(600)), None);
             assert_eq!(busy.call("INCR n"), "2");
             assert_eq!(blocked.reply(), "nil");
-            assert_eq!([resending.reply(), busy.reply()], [CLOSED; 2]);
+            assert_eq!(busy.reply(), CLOSED);
             if !stops {
                 cluster.admin("undrain 1");
             }
