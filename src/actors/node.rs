@@ -49,7 +49,7 @@ const HAND_OVER_MAX: Duration = Duration::from_secs(2);
 const HAND_OVER_POLL: Duration = Duration::from_millis(5);
 
 /// The time for which a node keeps running after its handover. Other nodes may have forwarded
-/// commands before they learned of the new leaders, and an exit would delay those commands.
+/// commands before they learned of the new leaders, and an exit would delay the replies.
 const HAND_OVER_GRACE: Duration = Duration::from_millis(200);
 
 /// The longest wait for the last writes to reach the archive.

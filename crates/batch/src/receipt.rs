@@ -121,7 +121,7 @@ impl RequestId {
 pub struct ReceiptRelease {
     /// The sender of the requests.
     pub origin: RequestOrigin,
-    /// The numbers of the finished requests, apart from those in `open`.
+    /// A range of request numbers. Every request in it has finished, unless `open` lists it.
     pub numbers: Range<u64>,
     /// The numbers in that range whose requests have not finished.
     pub open: BTreeSet<u64>,
@@ -250,7 +250,7 @@ impl DoubtfulBatch {
         DoubtfulBatch { batch, answered: Some(replies), doubtful, resolved: BTreeMap::new() }
     }
 
-    /// Returns the partitions to query: those with a write in doubt.
+    /// Returns the partitions that have a write in doubt, and must therefore be queried.
     pub fn partitions<M: StateMachine>(&self) -> BTreeSet<PartitionId> {
         let heads = self.doubtful.iter().map(|index| self.batch.head(*index));
         let is_suspect = |head: &OpHead| self.answered.is_some() || is_write::<M>(*head);
@@ -332,8 +332,8 @@ fn is_write<M: StateMachine>(head: OpHead) -> bool {
     M::access(head.code) == Access::Write
 }
 
-/// An origin's estimate of its unreleased receipts, in bytes by partition. It never underestimates
-/// those of a request whose replies it has counted.
+/// An origin's estimate of its unreleased receipts, in bytes by partition. For a counted
+/// request, the estimate is an upper bound.
 #[derive(Debug, Default)]
 pub struct ReceiptLedger {
     bytes: BTreeMap<PartitionId, usize>,

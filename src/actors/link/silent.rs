@@ -8,7 +8,7 @@
 //! - A live node closes its connections when the link fails. It sends a packet before it closes this
 //!   one.
 //! - A proxy closes its connections cleanly when it stops. Both nodes therefore begin by exchanging
-//!   the addresses that they see, and trust the connection only if those match.
+//!   the addresses that they see, and trust the connection only if both views agree.
 //!
 //! Behind a proxy or address translation, a failover thus takes an election timeout.
 

@@ -7,7 +7,7 @@
 //! - Its origin has logged no receipt here for a minute, for example because it is cut off.
 //!
 //! In the last case the origin may still query. The replica therefore remembers the number below
-//! which it has forgotten receipts, and gives no answer for those requests. A wrong clock can thus
+//! which it has forgotten receipts, and rejects a query for a lower number. A wrong clock can thus
 //! cause an error, but never a second execution.
 
 use quorate_base::error::Damaged;
@@ -103,7 +103,7 @@ impl Receipts {
         Some(own.position(number).map_or(&[], |at| &own.receipts[at].1))
     }
 
-    /// Returns whether an origin may add receipts, if those below `released_below` do not count.
+    /// Returns whether an origin may add receipts. Numbers below `released_below` are ignored.
     pub(crate) fn has_room(&self, origin: RequestOrigin, released_below: u64) -> bool {
         let bytes_max = limit(ORIGIN_BYTES_MAX, 16 << 10);
         let Some(own) = self.by_origin.get(&origin).filter(|own| own.bytes > bytes_max) else {
