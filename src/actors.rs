@@ -51,6 +51,8 @@
 //! | [`thread`], [`mod@env`] | Thread handles, and the process's clocks and hooks. |
 //! | [`messages`] | The messages between actors, and their addresses. |
 //! | [`session`] | One task per client connection. |
+//! | `executor`, `script_catalog` | The path from a client's commands to their data, and to their scripts. |
+//! | `admin`, `requester` | Commands about the node, the cluster or its users, and the client that sent them. |
 //! | [`worker`], [`submission`] | The state and queue shared by a thread's Sessions and Bucket. |
 //! | [`archiver`] | Continuous backup to object storage. |
 //! | [`budgets`] | The node's memory budgets for large requests and replies. |
@@ -74,6 +76,7 @@
 //! | [`presence`] | Detection of an absence, after which old requests must not start. |
 //! | [`failpoint`] | Crash points for tests. |
 
+mod admin;
 pub mod archiver;
 pub mod bucket;
 pub mod budgets;
@@ -83,6 +86,7 @@ pub mod coordinator;
 pub mod dispatch;
 mod drained;
 pub mod env;
+mod executor;
 mod exporter;
 pub mod failpoint;
 pub mod governor;
@@ -100,7 +104,9 @@ pub mod peer;
 mod presence;
 pub mod recovery;
 pub mod replica_manager;
+mod requester;
 pub mod router;
+mod script_catalog;
 pub mod sentinel;
 pub mod session;
 pub mod snapshot_store;

@@ -7,7 +7,7 @@
 //! | Parse | Splits the input into requests, and looks up each command. | [`input`], [`request`] |
 //! | Authorise | Checks the user's rules, and the connection's and node's state. | [`guard`] |
 //! | Plan | Adds the command to the round, or ends the round with it. | [`request`] |
-//! | Execute | Runs the round, then the command that ended it. | [`executor`], [`barrier`] |
+//! | Execute | Runs the round, then the command that ended it. | [`Executor`], [`barrier`] |
 //! | Reply | Writes the replies in request order. | [`reply`] |
 //!
 //! A round holds the pipelined commands that run together, in one batch per destination (a local
@@ -19,59 +19,57 @@
 //! `DEL a`, both `SET`s form one round. `DBSIZE` waits for them and delays the `DEL`, or it could
 //! miss a key.
 
-mod acl;
 mod audit;
 mod barrier;
 mod blocked;
-mod catalog;
 mod cluster_mode;
 mod console;
-mod executor;
-mod fan_out;
+mod export;
 mod guard;
 mod http;
 mod input;
-mod migrate;
+mod login;
 mod next;
 mod node_query;
 mod notices;
-mod persistence;
 mod programs;
 mod pubsub;
 mod reply;
 mod request;
-mod retry;
-mod script_batch;
+mod scan;
 mod sentinel;
-mod statistics;
+mod tracking;
 mod transaction;
-mod under_locks;
 
 pub use self::console::serve_console;
 pub use self::http::{admit, run};
 
-use self::executor::Executor;
-use self::guard::Guard;
-use self::input::Input;
+use self::audit::record_pending;
+use self::input::{Input, request_limits};
 use self::next::{Barrier, Next};
-use self::node_query::killed;
-use self::pubsub::{Reads, forget_topics};
+use self::pubsub::forget_topics;
+use self::tracking::Tracker;
 use self::transaction::forget_watched;
+use crate::actors::executor::{Executor, Recorder};
 use crate::actors::messages::bucket::PortKind;
+use crate::actors::requester::{Requester, killed};
 use crate::actors::worker::{ClientEntry, OutputBuffer, WorkerState};
 use crate::net::buffers;
 use crate::net::listen::{SocketAddr, TcpStream};
+use quorate_acl::guard::Guard;
 use quorate_base::size::ARGUMENT_BYTES;
 use quorate_cluster::presence::Period;
-use quorate_commands::acl::redacted;
-use quorate_commands::argv::{Argv, ArgvBuf};
+use quorate_commands::argv::ArgvBuf;
+use quorate_commands::audit::AuditedAction;
 use quorate_commands::client::Client;
 use quorate_commands::cluster_mode::Redirects;
 use quorate_commands::latency::{SlowArgs, Spelling};
 use quorate_commands::plan::RoutingContext;
 use quorate_commands::reply::Reply;
+use quorate_commands::round_access::RoundAccess;
 use quorate_commands::transaction::{Queue, WatchedKeys};
 use quorate_config::Encryption;
+use quorate_console::audit::PendingActions;
 use quorate_sys::process::send_queue_bytes;
 use quorate_transport::stream::{Reader, Stream};
 use std::future::poll_fn;
@@ -136,9 +134,7 @@ pub async fn serve(
     if let Err(error) = served {
         log::debug!(target: "session", "client {id}: {error}");
     }
-    session.record_pending(b"");
-    forget_watched(&mut session.state, &session.worker);
-    forget_topics(&mut session.state, &session.worker);
+    session.release();
     let may_be_writing = place.entry.signal.is_raised()
         || session.state.redirects.must_close()
         || session.has_unparsed_input;
@@ -195,7 +191,7 @@ struct State {
     queue: Option<Queue>,
     /// The round in which the last `MULTI` ran.
     multi_round: u64,
-    audited: audit::PendingActions,
+    audited: PendingActions<AuditedAction>,
     watching: WatchedKeys,
     /// The client's permissions.
     guard: Guard,
@@ -206,7 +202,7 @@ struct State {
     has_modes: bool,
     redirects: Redirects,
     /// The keys that the gathered requests access, if tracking is enabled.
-    reads: Reads,
+    access: RoundAccess,
     output: Rc<OutputBuffer>,
     /// Whether this thread was found not to have stalled during the current round of requests, so
     /// that `PUBLISH` can trust the subscription table without another clock read.
@@ -218,6 +214,16 @@ struct State {
     passes_pause: bool,
 }
 
+impl State {
+    /// Returns the recorder for this client's operations, which are whole commands if
+    /// `counts_commands` is set.
+    #[inline]
+    fn recorder(&self, counts_commands: bool) -> Recorder<'_> {
+        let (client, spelling) = (&self.client, &self.spelling);
+        Recorder { client, spelling, confirms_writes: self.access.is_writing, counts_commands }
+    }
+}
+
 impl Session {
     fn new(
         stream: Reader,
@@ -227,7 +233,7 @@ impl Session {
         entry: Rc<ClientEntry>,
     ) -> Session {
         Session {
-            input: Input::new(stream, node_query::limits(&worker)),
+            input: Input::new(stream, request_limits(true, &worker)),
             executor: Executor::new(worker.clone(), Some(entry.clone()), entry.connected_in),
             output: output.clone(),
             stalled: None,
@@ -238,11 +244,11 @@ impl Session {
                 info_changed: false,
                 queue: None,
                 multi_round: 0,
-                audited: audit::PendingActions::default(),
+                audited: PendingActions::default(),
                 watching: WatchedKeys::default(),
                 guard: Guard::default(),
                 entry: entry.clone(),
-                reads: Reads::default(),
+                access: RoundAccess::default(),
                 is_awake: false,
                 passes_pause: false,
                 spelling: Spelling::default(),
@@ -259,6 +265,26 @@ impl Session {
             out: Vec::new(),
             scans: 0,
         }
+    }
+
+    fn requester(&self) -> Requester<'_> {
+        let Session { worker, entry, state: State { client, guard, .. }, .. } = self;
+        Requester { worker, client, guard, entry, period: self.executor.period() }
+    }
+
+    fn tracker(&mut self) -> Tracker<'_> {
+        let Session { worker, entry, output, state: State { client, guard, access, .. }, .. } =
+            self;
+        let requester = Requester { worker, client, guard, entry, period: self.executor.period() };
+        Tracker { requester, output, access }
+    }
+
+    /// Releases the watched keys and subscriptions of a client that has gone. An audited command that
+    /// was interrupted is recorded with an unknown outcome.
+    fn release(&mut self) {
+        record_pending(&mut self.state, &self.worker, b"");
+        forget_watched(&mut self.state, &self.worker);
+        forget_topics(&mut self.state, &self.worker);
     }
 
     /// Serves rounds of requests until the connection closes.
@@ -297,20 +323,21 @@ impl Session {
                 }
                 // Boxed, to keep the future small for connections that do not use tracking.
                 let reads = self.output.expects_invalidations()
-                    && Box::pin(self.begin_round(&next)).await?;
+                    && !(self.executor.round.is_empty() && matches!(next, Next::Read))
+                    && Box::pin(self.tracker().begin_round()).await?;
                 if let Next::Run(Barrier::Exec(..)) = next {
                     self.keep_queued_replies();
                 }
                 self.answer_round().await?;
                 // The expected writes may be those of the script that has ended the round.
-                if self.state.reads.writing && !matches!(next, Next::Run(Barrier::Call(..))) {
-                    Box::pin(self.end_writes()).await?;
+                if self.state.access.is_writing && !matches!(next, Next::Run(Barrier::Call(..))) {
+                    Box::pin(self.tracker().end_writes()).await?;
                 }
                 if reads && !next.may_read_keys() {
-                    self.end_reads();
+                    self.tracker().end_reads();
                 }
                 if self.worker.pubsub.is_backlogged() {
-                    self.wait_for_window().await?;
+                    self.requester().wait_for_window().await?;
                 }
                 // The round may have outlasted a stall.
                 if matches!(next, Next::Run(_) | Next::Block(..))
@@ -337,7 +364,7 @@ impl Session {
                     Next::Close => return self.finish().await,
                 }
                 if reads {
-                    self.end_reads();
+                    self.tracker().end_reads();
                 }
             }
             if self.state.redirects.must_close() && self.is_between_requests() {
@@ -385,6 +412,33 @@ impl Session {
         self.entry.signal.raise();
         self.write_collected().await?;
         self.finish().await
+    }
+
+    /// Reloads the client's limits if the settings have changed.
+    #[inline]
+    fn refresh_limits(&mut self) {
+        if self.settings != self.worker.node.changes() {
+            self.settings = self.worker.node.changes();
+            self.input.limits = request_limits(self.state.guard.is_logged_in(), &self.worker);
+        }
+    }
+
+    /// Updates the client's `CLIENT LIST` entry and its limits.
+    fn update_info(&mut self) {
+        self.refresh_limits();
+        self.state.client.active_at = self.worker.clock.now();
+        let (usage, queue) = (&mut self.state.client.usage, self.state.queue.as_ref());
+        (usage.query_bytes, usage.query_free) = self.input.buffer_usage();
+        usage.output_bytes = self.output.unsent();
+        usage.sent = self.output.sent();
+        usage.reply_capacity = self.out.capacity();
+        usage.queued = queue.map(Queue::count);
+        usage.queued_bytes = queue.map_or(0, Queue::bytes);
+        let mut info = self.entry.info.borrow_mut();
+        match std::mem::take(&mut self.state.info_changed) {
+            true => *info = self.state.client.info(),
+            false => info.refresh(&self.state.client),
+        }
     }
 
     /// Charges the client for its state, and for the `working` bytes of the current commands.
@@ -450,11 +504,6 @@ impl Session {
         self.state.client.usage.reads += 1;
         Ok(read > 0)
     }
-}
-
-/// Returns a request's arguments for the slow log, with secrets redacted.
-fn slowlog_args(argv: Argv<'_>) -> SlowArgs {
-    SlowArgs::new(redacted(argv))
 }
 
 /// Returns the routing context for the client's commands.

@@ -39,6 +39,7 @@
 //! | Module | Purpose |
 //! | --- | --- |
 //! | [`user`], [`password`] | One user, its rules and its password hashes. |
+//! | [`guard`] | The check of a connection's request. |
 //! | [`rights`], `selector` | Permission checks. |
 //! | `commands`, `pattern` | Command sets and key patterns for those checks. |
 //! | [`users`], [`edit`] | The cluster's users, and changes to them. |
@@ -53,6 +54,7 @@
 mod commands;
 pub mod denials;
 pub mod edit;
+pub mod guard;
 pub mod lease;
 pub mod password;
 mod pattern;

@@ -46,7 +46,7 @@
 //! | Layer | Area | Modules |
 //! | --- | --- | --- |
 //! | Planning | One command | `resolve`, [`gate`], `request_plan`, [`plan`], `routing`, [`scan`], [`cluster_mode`], [`session`], [`sentinel`] |
-//! | | Transactions and scripts | [`transaction`], [`commit_plan`], [`gather`], [`workspace`], [`ttl`], [`tracking`] |
+//! | | Transactions and scripts | [`transaction`], [`commit_plan`], [`gather`], [`workspace`], [`ttl`], [`tracking`], [`round_access`] |
 //! | | Blocked clients | [`blocked`], [`pop_run`], `blocking_plan` |
 //! | Dispatch | The command table and the state machine | [`spec`], [`effects`] |
 //! | Handlers | Data types | `strings`, `bits`, `lcs`, `hashes`, `lists`, `sets`, `sorted_sets`, `streams`, `geo`, `hyperloglog` |
@@ -116,6 +116,7 @@ mod rename;
 pub mod reply;
 pub mod request_plan;
 mod resolve;
+pub mod round_access;
 mod routing;
 pub mod scan;
 pub mod scripts;

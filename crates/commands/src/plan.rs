@@ -79,14 +79,10 @@ impl Plan {
     ) -> Result<(TxnRequest, ReplyLayout), CommandError> {
         let (batches, layout) = match self {
             Plan::MultiPartition { work, layout } => return Ok((work, layout)),
-            Plan::FanOut { batches, layout } => (batches, layout),
-            Plan::One(head) => {
-                let (mut batch, pieces) = (Batch::new(), vec![ReplyPiece { part: 0, op: 0 }]);
-                batch.push(head, argv.from(1));
-                (vec![(head.partition, batch)], ReplyLayout { merge: Merge::Status, pieces })
-            }
             Plan::Rejected(error) => return Err(error),
-            _ => return Err(crate::error::refusal_text(&Refusal::Replaced).into()),
+            plan => plan
+                .into_parts(argv)
+                .ok_or_else(|| crate::error::refusal_text(&Refusal::Replaced))?,
         };
         let parts = batches.into_iter().map(|(id, batch)| (id, batch.into())).collect();
         Ok((
@@ -99,6 +95,20 @@ impl Plan {
             },
             layout,
         ))
+    }
+
+    /// Converts a plan that needs no locks into one batch for each of its partitions. Returns `None`
+    /// for any other plan.
+    pub fn into_parts(self, argv: Argv<'_>) -> Option<(Vec<(PartitionId, Batch)>, ReplyLayout)> {
+        match self {
+            Plan::FanOut { batches, layout } => Some((batches, layout)),
+            Plan::One(head) => {
+                let (mut batch, pieces) = (Batch::new(), vec![ReplyPiece { part: 0, op: 0 }]);
+                batch.push(head, argv.from(1));
+                Some((vec![(head.partition, batch)], ReplyLayout { merge: Merge::Status, pieces }))
+            }
+            _ => None,
+        }
     }
 }
 

@@ -224,6 +224,12 @@ impl ClusterScan {
         }
     }
 
+    /// Returns the next step as a list of batches, which is empty if the scan has finished.
+    pub fn parts(&self) -> Vec<(PartitionId, Batch)> {
+        let mut batch = Batch::new();
+        Vec::from_iter(self.step(&mut batch).map(|partition| (partition, batch)))
+    }
+
     /// Processes a partition's reply to the last `step`: collects its keys and advances the scan.
     /// An error reply ends the scan.
     pub fn on_reply(&mut self, reply: &[u8]) {

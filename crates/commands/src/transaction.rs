@@ -8,9 +8,10 @@ use super::argv::{Argv, ArgvBuf, table_index};
 use super::audit::AuditedAction;
 use super::codes;
 use super::command::client::Client;
-use super::command::{Run, SELECTS_TABLE, SETS_CACHING, Spec};
-use super::error::{CommandError, CommandResult};
+use super::command::{Control, NO_MULTI, Run, SELECTS_TABLE, SETS_CACHING, Spec};
+use super::error::{CommandError, CommandResult, refusal_text};
 use super::plan::{Plan, plan};
+use super::reply::Reply;
 use super::routing::RoutingContext;
 use super::spec::{full_name, lookup};
 use super::stats::NodeStats;
@@ -18,6 +19,7 @@ use super::tracking::visit_keys_read;
 use super::{eventual, session, workspace};
 use quorate_base::ids::{PartitionId, TableIndex};
 use quorate_batch::machine::Scope;
+use quorate_batch::refusal::Refusal;
 use quorate_batch::{Batch, OpCode, OpHead};
 use quorate_store::tables::{Access, KeyHasher};
 use quorate_txn::protocol::Watched;
@@ -211,6 +213,59 @@ pub struct Queue {
     selected: Option<TableIndex>,
 }
 
+/// The limits on the next command of a [`Queue`].
+#[derive(Clone, Copy, Debug)]
+pub struct QueueLimits {
+    /// The size of a key in bytes.
+    pub key_bytes: usize,
+    /// The size of all queued commands in bytes.
+    pub bytes: usize,
+    /// Whether the command would add data to a table that is at its memory limit.
+    pub is_full: bool,
+}
+
+/// The work that remains after [`control`].
+#[derive(Debug)]
+pub enum ControlStep {
+    /// None. The reply has been written.
+    Answered,
+    /// The reply has been written, and a transaction has begun.
+    Begun,
+    /// The reply has been written, and the watched keys must be released.
+    Unwatch,
+    /// This queue must run, and its result is the reply.
+    Execute(Queue),
+}
+
+/// Handles `MULTI`, `EXEC`, `DISCARD` and `UNWATCH`, and a `WATCH` inside `MULTI`. `queue` is the
+/// connection's open transaction, if any.
+pub fn control(command: Control, queue: &mut Option<Queue>, reply: &mut Reply<'_>) -> ControlStep {
+    let error = match (command, &queue) {
+        (Control::Multi, Some(_)) => "ERR MULTI calls can not be nested",
+        (Control::Discard, None) => "ERR DISCARD without MULTI",
+        (Control::Exec, None) => "ERR EXEC without MULTI",
+        (Control::Watch(_), _) => "ERR WATCH inside MULTI is not allowed",
+        (Control::Multi, None) => {
+            *queue = Some(Queue::default());
+            reply.ok();
+            return ControlStep::Begun;
+        }
+        (Control::Discard | Control::Unwatch(_), _) => {
+            queue.take_if(|_| matches!(command, Control::Discard));
+            reply.ok();
+            return ControlStep::Unwatch;
+        }
+        (Control::Exec, Some(_)) => {
+            let queue = queue.take().unwrap_or_default();
+            let Err(error) = queue.check() else { return ControlStep::Execute(queue) };
+            reply.error(&error);
+            return ControlStep::Unwatch;
+        }
+    };
+    reply.error(error);
+    ControlStep::Answered
+}
+
 /// The way in which `EXEC` handles a queued command.
 #[derive(Debug)]
 pub enum Queued {
@@ -254,6 +309,37 @@ impl Queue {
         self.is_audited |= spec.is_audited();
         self.commands.push((spec, argv.from(0).collect()));
         Ok(())
+    }
+
+    /// Queues a client's command, and writes `+QUEUED`. If the command is not allowed or exceeds a
+    /// limit, writes the error instead and aborts the transaction.
+    pub fn enqueue(
+        &mut self,
+        spec: &'static Spec,
+        argv: Argv<'_>,
+        QueueLimits { key_bytes, bytes, is_full }: QueueLimits,
+        reply: &mut Reply<'_>,
+    ) {
+        let mut keys = spec.keys.positions(argv.len()).map(|at| argv.get(at).len());
+        let queued = if spec.flags & NO_MULTI != 0 {
+            Err("ERR Command not allowed inside a transaction".into())
+        } else if is_full {
+            Err(refusal_text(&Refusal::OutOfMemory).into())
+        } else if keys.any(|length| length > key_bytes) {
+            Err(format!(
+                "ERR key is longer than {key_bytes} bytes: shorten it, or raise limits.key"
+            )
+            .into())
+        } else {
+            self.push(spec, argv, bytes)
+        };
+        match queued {
+            Ok(()) => reply.simple("QUEUED"),
+            Err(error) => {
+                self.mark_aborted();
+                reply.error(&error);
+            }
+        }
     }
 
     /// Returns the table that a queued `SELECT` has chosen for the next command, if any.
@@ -417,7 +503,47 @@ pub fn discarded(reason: &impl std::fmt::Display) -> CommandError {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::reply::Reply;
+    use crate::spec;
+
+    /// Sends commands as a connection would, and returns each reply with the remaining work.
+    fn converse(commands: &[&str], is_full: bool) -> Vec<String> {
+        let (mut queue, limits) = (None, QueueLimits { key_bytes: 4, bytes: 1 << 10, is_full });
+        let mut send = |command: &&str| {
+            let (words, mut out) = (ArgvBuf::from_iter(command.split(' ')), Vec::new());
+            let (spec, reply) =
+                (spec::find(words.argv()).unwrap(), &mut Reply::new(&mut out, false));
+            let work = match spec.run {
+                Run::Control(command) => match control(command, &mut queue, reply) {
+                    ControlStep::Execute(queue) => format!("executes {}", queue.count()),
+                    ControlStep::Unwatch => " and unwatches".into(),
+                    ControlStep::Answered | ControlStep::Begun => String::new(),
+                },
+                _ => {
+                    queue.as_mut().unwrap().enqueue(spec, words.argv(), limits, reply);
+                    String::new()
+                }
+            };
+            let code = out.split(u8::is_ascii_whitespace).next().unwrap();
+            format!("{}{work}", code.escape_ascii())
+        };
+        commands.iter().map(&mut send).collect()
+    }
+
+    #[test]
+    fn misplaced_control_commands_leave_the_transaction_intact() {
+        let commands = ["EXEC", "DISCARD", "MULTI", "MULTI", "WATCH a", "GET a", "EXEC", "EXEC"];
+        let replies = ["-ERR", "-ERR", "+OK", "-ERR", "-ERR", "+QUEUED", "executes 1", "-ERR"];
+        assert_eq!(converse(&commands, false), replies);
+    }
+
+    #[test]
+    fn rejected_command_aborts_the_transaction() {
+        for (command, is_full, error) in [("GET longer", false, "-ERR"), ("SET a 1", true, "-OOM")]
+        {
+            let replies = ["+OK", error, "-EXECABORT and unwatches", "+OK", "+OK and unwatches"];
+            assert_eq!(converse(&["MULTI", command, "EXEC", "MULTI", "DISCARD"], is_full), replies);
+        }
+    }
 
     #[test]
     fn versions_round_trip() {

@@ -8,6 +8,7 @@
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::fmt;
+use std::sync::Arc;
 
 /// The time in ms over which repeated refusals are counted.
 const WINDOW_MS: u64 = 60_000;
@@ -77,6 +78,50 @@ impl AuditOutcome {
             AuditOutcome::Unknown => "unknown",
             AuditOutcome::Refused => "refused",
         }
+    }
+}
+
+/// The audited commands of a request in progress. `A` describes one of them.
+#[derive(Debug)]
+pub struct PendingActions<A> {
+    /// The user that sent them. A queued `AUTH` can change the connection's user meanwhile.
+    pub user: Option<Arc<[u8]>>,
+    /// Each command, with its position in the reply of `EXEC`, if it is queued.
+    pub actions: Vec<(Option<usize>, A)>,
+    /// The outcome of each queued command that has its reply.
+    steps: Vec<AuditOutcome>,
+}
+
+impl<A> Default for PendingActions<A> {
+    fn default() -> Self {
+        PendingActions { user: None, actions: Vec::new(), steps: Vec::new() }
+    }
+}
+
+impl<A> PendingActions<A> {
+    /// Notes the reply of a transaction's next command. The reply of `EXEC` cannot be split
+    /// afterwards, because a command such as `UNSUBSCRIBE a b` adds several elements to it.
+    pub fn note_step(&mut self, reply: &[u8]) {
+        if !self.actions.is_empty() {
+            self.steps.push(AuditOutcome::of_reply(reply));
+        }
+    }
+
+    /// Forgets the command in progress, because it has changed nothing. A queued one is kept.
+    pub fn forget_unchanged(&mut self) {
+        self.actions.retain(|(position, _)| position.is_some());
+    }
+
+    /// Returns each action with its outcome, given the request's `reply`.
+    pub fn outcomes(self, reply: &[u8]) -> impl Iterator<Item = (A, AuditOutcome)> {
+        let PendingActions { actions, steps, .. } = self;
+        let outcome = move |position: Option<usize>| match position.map(|at| steps.get(at)) {
+            Some(Some(outcome)) => *outcome,
+            // A watched key has changed.
+            Some(None) if matches!(reply, b"*-1\r\n" | b"_\r\n") => AuditOutcome::Failed,
+            _ => AuditOutcome::of_reply(reply),
+        };
+        actions.into_iter().map(move |(position, action)| (action, outcome(position)))
     }
 }
 
@@ -172,6 +217,21 @@ fn source(record: &AuditRecord) -> [&str; 4] {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn queued_action_has_the_outcome_of_its_own_step() {
+        use AuditOutcome::{Failed, Ok, Unknown};
+        let outcomes = |steps: &[&[u8]], reply: &[u8]| {
+            let mut pending = PendingActions::default();
+            pending.actions.extend([(Some(0), ()), (Some(1), ())]);
+            steps.iter().for_each(|step| pending.note_step(step));
+            Vec::from_iter(pending.outcomes(reply).map(|((), outcome)| outcome))
+        };
+        assert_eq!(outcomes(&[b"-ERR no\r\n", b"+OK\r\n"], b"*2\r\n"), [Failed, Ok]);
+        assert_eq!(outcomes(&[], b"*-1\r\n"), [Failed, Failed]);
+        // The client was killed after the first step.
+        assert_eq!(outcomes(&[b"+OK\r\n"], b""), [Ok, Unknown]);
+    }
 
     fn refusal(host: u64, port: u64) -> AuditRecord {
         AuditRecord {

@@ -1,6 +1,7 @@
 //! Chooses the next attempt for a request that a leader cannot run within a batch. This is the one
-//! place that plans a request for keys again after a split or merge: [`current_head`] finds the new
-//! partition of a single operation, and [`KeyedRequest`] plans a transaction.
+//! place that plans a request again after a split or merge: [`current_head`] finds the new partition
+//! of a single operation, [`KeyedRequest`] plans a transaction, and [`next_parts`] plans a command that
+//! visits whole partitions.
 //!
 //! If the request's keys are known, it is a [`KeyedRequest`], and the commit protocol runs it. Any
 //! other program moves between two paths until it has an answer, as [`Attempts`] directs:
@@ -25,14 +26,16 @@ use crate::transaction::{self, Commit, Transaction};
 use quorate_base::ids::{PartitionId, TableIndex};
 use quorate_batch::machine::{Administration, StateMachine};
 use quorate_batch::refusal::Refusal;
-use quorate_batch::{Op, OpHead, Replies};
-use quorate_commands::argv::ArgvBuf;
+use quorate_batch::{Batch, Op, OpHead, Replies};
+use quorate_commands::argv::{Argv, ArgvBuf};
+use quorate_commands::cluster_mode::NodeShare;
 use quorate_commands::commit_plan::ReplyLayouts;
 use quorate_commands::plan::{self, Plan, ReplyLayout, RoutingContext};
 use quorate_commands::reply::Reply;
+use quorate_commands::scan::ClusterScan;
 use quorate_commands::spec::{self, Spec};
 use quorate_commands::transaction::discarded;
-use quorate_commands::{Redis, refusal_text};
+use quorate_commands::{Redis, is_replaced, refusal_text};
 use quorate_txn::protocol::{TxnRequest, TxnResult};
 
 /// The number of times that a long program may lose its locks or its leader, before it stays under
@@ -180,6 +183,66 @@ impl KeyedRequest {
 
 fn must_plan_again(ended: &TxnResult, has_time: impl FnOnce() -> bool) -> bool {
     matches!(ended, TxnResult::Refused(Refusal::Replaced)) && has_time()
+}
+
+/// A command that has one batch, or *part*, for each of some partitions.
+pub trait Divided {
+    /// Returns the parts for the current partitions. `place` may name any table. Returns `None` if the
+    /// command cannot follow a split or merge.
+    fn divide_again(&mut self, place: &RoutingContext<'_>) -> Option<Vec<(PartitionId, Batch)>>;
+}
+
+/// Returns the parts that must run next, if a split or merge has rejected one of the last ones and
+/// `has_time` returns true. Otherwise the `replies` are final.
+pub fn next_parts(
+    command: &mut impl Divided,
+    replies: &[Replies],
+    place: &RoutingContext<'_>,
+    has_time: impl FnOnce() -> bool,
+) -> Option<Vec<(PartitionId, Batch)>> {
+    let is_rejected = |part: &Replies| (0..part.len()).any(|index| is_replaced(part.get(index)));
+    (replies.iter().any(is_rejected) && has_time()).then(|| command.divide_again(place))?
+}
+
+/// A command for all partitions of a table, such as `DBSIZE`.
+pub struct FanOut<'a> {
+    /// The request, including its name.
+    pub argv: Argv<'a>,
+    /// The client's table.
+    pub table: TableIndex,
+    /// Whether the client speaks RESP3.
+    pub resp3: bool,
+    /// For a cluster-mode client, returns the slots to which a count of keys is restricted.
+    pub share: Option<&'a dyn Fn() -> NodeShare>,
+    /// The sources of the reply under the current plan.
+    pub layout: ReplyLayout,
+}
+
+impl std::fmt::Debug for FanOut<'_> {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        out.debug_struct("FanOut").field("layout", &self.layout).finish_non_exhaustive()
+    }
+}
+
+impl Divided for FanOut<'_> {
+    fn divide_again(&mut self, place: &RoutingContext<'_>) -> Option<Vec<(PartitionId, Batch)>> {
+        let place = RoutingContext { table: self.table, resp3: self.resp3, ..*place };
+        let spec = spec::find(self.argv)?;
+        let (parts, layout) = match self.share.and_then(|share| share().count_keys(spec, &place)) {
+            Some(restricted) => restricted,
+            None => plan::plan(spec, self.argv, &place).into_parts(self.argv)?,
+        };
+        self.layout = layout;
+        Some(parts)
+    }
+}
+
+impl Divided for ClusterScan {
+    /// Continues at the scan's cursor.
+    fn divide_again(&mut self, place: &RoutingContext<'_>) -> Option<Vec<(PartitionId, Batch)>> {
+        self.follow_partitions(place.slot_map);
+        Some(self.parts())
+    }
 }
 
 /// The reason why programs under locks have no replies.

@@ -25,7 +25,8 @@ use quorate_base::ids::PartitionId;
 use quorate_batch::in_flight::{InFlight, op_keys, pipeline_key};
 use quorate_batch::{Batch, Op, OpHead, OpResult, Replies};
 use quorate_commands::Redis;
-use quorate_commands::spec::Spec;
+use quorate_commands::argv::Argv;
+use quorate_commands::spec::{self, Run, Spec};
 use quorate_store::tables::KeyHasher;
 use quorate_txn::protocol::Watched;
 use std::collections::BTreeSet;
@@ -255,6 +256,19 @@ pub fn with_sources(batch: &Batch, sources: &Sources) -> Batch {
         }
     }
     copy
+}
+
+/// Returns whether a request may join a round that has a script.
+///
+/// A command that the Session answers itself would take effect before the script. After `RESET`,
+/// for example, the script's audit records would name the wrong user. `MONITOR` shows a command when
+/// it is gathered, and would likewise show it before the commands of the script.
+#[inline(never)]
+pub fn may_follow_script(argv: Argv<'_>, is_monitored: bool) -> bool {
+    spec::lookup(argv.name()).is_some_and(|spec| {
+        spec.callee().is_some()
+            || matches!(spec.run, Run::Data(_) | Run::Control(_)) && !is_monitored
+    })
 }
 
 #[cfg(test)]

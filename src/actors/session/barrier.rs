@@ -4,9 +4,12 @@
 //! [`Session::execute`] runs any [`Plan`] and appends its reply. It also serves the backup requests
 //! of `SYNC`, and queued commands such as `PUBLISH`, which `EXEC` runs after its commit.
 
-use super::audit::{NOT_RECORDED, NOT_STARTED};
+use super::audit::{NOT_RECORDED, NOT_STARTED, record_pending};
 use super::next::Barrier;
-use super::{Session, catalog, cluster_mode, killed, place};
+use super::{Session, cluster_mode, place};
+use crate::actors::executor::ReplyLimit;
+use crate::actors::requester::killed;
+use crate::actors::script_catalog;
 use quorate_base::rules::{Rule, enabled};
 use quorate_batch::refusal::Refusal;
 use quorate_commands::argv::Argv;
@@ -15,9 +18,9 @@ use quorate_commands::plan::{self, Plan};
 use quorate_commands::pubsub::PubSubCall;
 use quorate_commands::reply::Reply;
 use quorate_commands::spec::{COUNTS_KEYS, Spec};
-use quorate_commands::{is_replaced, refusal_text, session, spec};
+use quorate_commands::{refusal_text, session, spec};
 use quorate_pubsub::TopicKind;
-use quorate_scripting::attempts::KeyedRequest;
+use quorate_scripting::attempts::{FanOut, KeyedRequest};
 use std::io;
 use tokio::time::Instant;
 
@@ -36,17 +39,17 @@ impl Session {
             | NodeQuery::Shutdown(_)),
         ) = &barrier
         {
-            let records = self.record_pending(b"+OK");
+            let records = record_pending(&mut self.state, &self.worker, b"+OK");
             // A node without a quorum must still be able to stop.
-            may_start =
-                self.await_records(records).await || matches!(query, NodeQuery::Shutdown(_));
+            may_start = self.requester().await_records(records).await
+                || matches!(query, NodeQuery::Shutdown(_));
         }
         // A transaction without keys has not started while its `PUBLISH` waits.
         if matches!(barrier, Barrier::Plan(Plan::PubSub(_), _))
             || matches!(&barrier, Barrier::Exec(_, queue)
                 if queue.commands().all(|(spec, _)| spec.data().is_none()))
         {
-            self.catch_up().await?;
+            self.requester().catch_up().await?;
         }
         // Either wait may have outlasted a stall.
         let is_current = self.executor.pass_gate().await;
@@ -73,12 +76,12 @@ impl Session {
                 Box::pin(self.call((spec, callee), args.argv(), out)).await?
             }
             Barrier::Ping(spec, args) => {
-                Box::pin(self.sync_invalidations()).await?;
+                Box::pin(self.tracker().sync_invalidations()).await?;
                 self.serve_later(spec, args.argv(), out).await?;
             }
         }
-        let records = self.record_pending(&buffer[start..]);
-        if !self.await_records(records).await {
+        let records = record_pending(&mut self.state, &self.worker, &buffer[start..]);
+        if !self.requester().await_records(records).await {
             buffer.truncate(start);
             Reply::new(&mut buffer, false).error(NOT_RECORDED);
         }
@@ -98,46 +101,22 @@ impl Session {
             self.output.free_messages();
         }
         self.note_last(begun);
-        if self.state.reads.writing {
-            Box::pin(self.end_writes()).await?;
+        if self.state.access.is_writing {
+            Box::pin(self.tracker().end_writes()).await?;
         }
         Ok(())
     }
 
-    /// Executes a command's plan and appends its reply. Repeats a fan-out, such as `DBSIZE`, if a
-    /// split or merge has replaced one of its partitions.
-    pub(super) async fn execute(
-        &mut self,
-        mut plan: Plan,
-        argv: Argv<'_>,
-        out: &mut Vec<u8>,
-    ) -> io::Result<()> {
-        let (start, begun) = (out.len(), Instant::now());
-        loop {
-            let has_parts = matches!(plan, Plan::FanOut { .. });
-            self.execute_once(plan, argv, out).await?;
-            let Some(spec) =
-                (has_parts && is_replaced(&out[start..]) && self.worker.may_plan_again(begun))
-                    .then(|| spec::find(argv))
-                    .flatten()
-            else {
-                return Ok(());
-            };
-            out.truncate(start);
-            let (client, place) = (&self.state.client, place(&self.state.client, &self.worker));
-            let counts_share =
-                client.is_cluster_mode && client.last.is_some_and(|last| last.has(COUNTS_KEYS));
-            plan = match counts_share
-                .then(|| cluster_mode::share(&self.worker).count_keys(spec, &place))
-                .flatten()
-            {
-                Some((batches, layout)) => Plan::FanOut { batches, layout },
-                None => plan::plan(spec, argv, &place),
-            };
+    /// Records the duration of the barrier or blocking attempt that has just finished.
+    pub(super) fn note_last(&mut self, begun: Instant) {
+        let args = std::mem::take(&mut self.slowlog_args);
+        if let Some(spec) = self.state.client.last {
+            self.state.recorder(true).command(&self.worker, spec, || args, begun);
         }
     }
 
-    async fn execute_once(
+    /// Executes a command's plan and appends its reply.
+    pub(super) async fn execute(
         &mut self,
         plan: Plan,
         argv: Argv<'_>,
@@ -147,7 +126,9 @@ impl Session {
         let mut reply = Reply::new(out, client.resp3);
         // Rare commands are boxed, to keep this future small.
         match plan {
-            Plan::One(head) => self.execute_one(head, argv.from(1), out).await?,
+            Plan::One(head) => {
+                self.executor.run_one(head, argv.from(1), self.state.recorder(false), out).await?
+            }
             Plan::MultiPartition { work, .. } => {
                 let Some(spec) = spec::find(argv) else { unreachable!("the command was planned") };
                 let (table, resp3, parts) = (client.table, client.resp3, work.parts.len());
@@ -156,7 +137,18 @@ impl Session {
                     KeyedRequest::Command { spec, args: argv.into(), table, resp3, layout: None };
                 reply.raw(&self.executor.commit(command, parts).await?);
             }
-            Plan::FanOut { batches, layout } => self.fan_out(batches, layout, out).await?,
+            Plan::FanOut { batches, layout } => {
+                let share = || cluster_mode::share(&self.worker);
+                let is_restricted =
+                    client.is_cluster_mode && client.last.is_some_and(|last| last.has(COUNTS_KEYS));
+                let share = is_restricted.then_some(&share as _);
+                let mut command =
+                    FanOut { argv, table: client.table, resp3: client.resp3, share, layout };
+                let (limit, recorder) = (ReplyLimit::Merged, self.state.recorder(false));
+                let replies =
+                    self.executor.run_divided(&mut command, batches, limit, recorder).await?;
+                command.layout.merge(&replies, &mut reply);
+            }
             Plan::Scan(mut scan) => {
                 Box::pin(self.run_scan(&mut scan)).await?;
                 scan.finish(&mut reply);
@@ -175,7 +167,7 @@ impl Session {
             Plan::PubSub(call) => Box::pin(self.serve_call(call, argv, out)).await?,
             Plan::Script(command) => {
                 let is_repeatable = client.is_cluster_mode;
-                let is_new = Box::pin(catalog::serve(
+                let is_new = Box::pin(script_catalog::serve(
                     &self.worker,
                     command,
                     argv,
@@ -220,7 +212,7 @@ impl Session {
             }
             // A cluster-mode client sends a transaction to one node, so no change is repeated.
             Plan::Script(command) => {
-                Box::pin(catalog::serve(
+                Box::pin(script_catalog::serve(
                     &worker,
                     command,
                     argv,

@@ -5,14 +5,14 @@
 //! Later commands of the client wait. The Session keeps reading the socket, so that it detects a
 //! disconnect.
 
-use super::executor::ReplyLimit;
 use super::guard::surely_passes;
 use super::input::Input;
 use super::request::UNCHARGED_BYTES_MAX;
-use super::retry::{execute_on_leader, send};
 use super::{Session, place};
+use crate::actors::executor::{ReplyLimit, execute_on_leader, send};
 use crate::actors::messages::coordinator::{BlockingAttempt, Start};
 use crate::actors::messages::execute::stopping;
+use crate::actors::requester::killed;
 use crate::actors::worker::{ClientEntry, WakeReason, WorkerState};
 use futures::future::{OptionFuture, join_all};
 use futures::stream::{FuturesUnordered, StreamExt};
@@ -24,7 +24,6 @@ use quorate_cluster::slots::SlotMap;
 use quorate_commands::argv::Argv;
 use quorate_commands::blocked::wait::{BlockedWait, LeaderTenure, NodeView, STALL, WaitStep};
 use quorate_commands::blocked::{BlockedCall, Pop, is_nil};
-use quorate_commands::is_replaced;
 use quorate_commands::pop_run::{PopRun, final_replies};
 use quorate_commands::reply::Reply;
 use quorate_commands::spec::{self, Spec, WRITE};
@@ -54,7 +53,9 @@ enum Event {
 }
 
 /// The I/O of a blocked client.
-struct WaitIo {
+struct BlockedClient<'a> {
+    session: &'a mut Session,
+    wait: BlockedWait,
     begun: Instant,
     hangup: Hangup,
     joins: FuturesUnordered<PendingJoin>,
@@ -108,28 +109,12 @@ impl Hangup {
 
 impl Session {
     /// Serves a blocking command with a timeout of `ms` milliseconds, or no timeout if 0.
-    pub(super) async fn block(&mut self, mut call: BlockedCall, ms: u64) -> io::Result<()> {
+    pub(super) async fn block(&mut self, call: BlockedCall, ms: u64) -> io::Result<()> {
         if !self.input.is_empty() && self.pop_without_waiting(&call).await? {
             self.entry.login.ongoing.take();
             return self.write_out().await;
         }
-        call.set_waiter(self.worker.blocked.new_waiter(&self.entry.waker, self.state.client.id));
-        let mut wait = BlockedWait::new(call, ms);
-        let reply = self.wait_for_turn(&mut wait).await;
-        let mut call = wait.call;
-        self.entry.waker.unset();
-        self.entry.login.ongoing.take();
-        self.mark_blocked(false);
-        let leaves = self.leave_queues(call.leave());
-        if reply.is_err() {
-            // Large requests stay charged to the client until the leaders have them.
-            let _ = timeout(self.worker.node.limits().lock_wait, join_all(leaves)).await;
-        }
-        let reply = reply?;
-        if call.owes_check_in() && is_nil(&reply) {
-            // The client's next command should see its consumer, unless a leader is slow.
-            let _ = timeout(STALL, self.check_in(&mut call)).await;
-        }
+        let reply = BlockedClient::new(self, call, ms).run().await?;
         self.out.extend_from_slice(&reply);
         self.write_out().await
     }
@@ -168,16 +153,48 @@ impl Session {
         input.consume();
         Ok(true)
     }
+}
+
+impl BlockedClient<'_> {
+    fn new(session: &mut Session, mut call: BlockedCall, ms: u64) -> BlockedClient<'_> {
+        let Session { worker, entry, state, .. } = &*session;
+        call.set_waiter(worker.blocked.new_waiter(&entry.waker, state.client.id));
+        let (wait, begun) = (BlockedWait::new(call, ms), Instant::now());
+        let hangup = Hangup { patient_until: Some(begun + HALF_CLOSE_GRACE), timer: None };
+        let (joins, budget) = Default::default();
+        BlockedClient { session, wait, begun, hangup, joins, budget }
+    }
+
+    /// Waits until the command has a reply, and leaves the queues.
+    async fn run(&mut self) -> io::Result<Vec<u8>> {
+        let reply = self.wait_for_turn().await;
+        self.joins.clear();
+        self.session.entry.waker.unset();
+        self.session.entry.login.ongoing.take();
+        self.mark_blocked(false);
+        let leaves = self.wait.call.leave();
+        let leaves = self.leave_queues(leaves);
+        if reply.is_err() {
+            // Large requests stay charged to the client until the leaders have them.
+            let _ = timeout(self.session.worker.node.limits().lock_wait, join_all(leaves)).await;
+        }
+        let reply = reply?;
+        if self.wait.call.owes_check_in() && is_nil(&reply) {
+            // The client's next command should see its consumer, unless a leader is slow.
+            let _ = timeout(STALL, self.check_in()).await;
+        }
+        Ok(reply)
+    }
 
     /// Sends a consumer's check-in, unless the client may not write now. The future completes when
     /// the leaders have answered. A lost request leaves only the consumer's idle time too high.
-    fn check_in(&self, call: &mut BlockedCall) -> impl Future + use<> {
-        let may_write = self.worker.logins.are_users_confirmed()
-            && !self.worker.pauses.applies_to(call.spec(), None);
-        let requests = call.check_in().into_iter().filter(|_| may_write);
+    fn check_in(&mut self) -> impl Future + use<> {
+        let may_write = self.session.worker.logins.are_users_confirmed()
+            && !self.session.worker.pauses.applies_to(self.wait.call.spec(), None);
+        let requests = self.wait.call.check_in().into_iter().filter(|_| may_write);
         join_all(
             requests
-                .map(|(partition, batch)| send(&self.worker, partition, batch))
+                .map(|(partition, batch)| send(&self.session.worker, partition, batch))
                 .collect::<Vec<_>>(),
         )
     }
@@ -185,19 +202,19 @@ impl Session {
     /// Sends requests to leave the leaders' queues, and returns the pending replies to the large
     /// ones. If a request is lost, the leader drops the client after a roll call.
     fn leave_queues(&self, requests: Vec<(PartitionId, Batch)>) -> Vec<impl Future + use<>> {
-        let sent = requests
-            .into_iter()
-            .map(|(partition, batch)| (batch.bytes(), send(&self.worker, partition, batch)));
+        let sent = requests.into_iter().map(|(partition, batch)| {
+            (batch.bytes(), send(&self.session.worker, partition, batch))
+        });
         sent.filter_map(|(bytes, reply)| (bytes > UNCHARGED_BYTES_MAX).then_some(reply)).collect()
     }
 
     /// Sets whether the client is reported as blocked. That happens only after it has joined all
     /// queues, so any client that sees it blocked and then blocks is behind it in every queue.
     fn mark_blocked(&mut self, blocked: bool) {
-        if self.state.client.blocked != blocked {
-            self.worker.blocked.count_waiting(blocked);
-            self.state.client.blocked = blocked;
-            self.update_info();
+        if self.session.state.client.blocked != blocked {
+            self.session.worker.blocked.count_waiting(blocked);
+            self.session.state.client.blocked = blocked;
+            self.session.update_info();
         }
     }
 
@@ -205,21 +222,18 @@ impl Session {
     ///
     /// # Errors
     /// When the client has disconnected or the node is stopping.
-    async fn wait_for_turn(&mut self, wait: &mut BlockedWait) -> io::Result<Vec<u8>> {
-        let (worker, begun) = (self.worker.clone(), Instant::now());
-        let hangup = Hangup { patient_until: Some(begun + HALF_CLOSE_GRACE), timer: None };
-        let (joins, budget) = Default::default();
-        let mut io = WaitIo { begun, hangup, joins, budget };
+    async fn wait_for_turn(&mut self) -> io::Result<Vec<u8>> {
+        let (worker, begun) = (self.session.worker.clone(), self.begun);
         loop {
-            if wait.call.has_slept() {
+            if self.wait.call.has_slept() {
                 self.mark_blocked(true);
-                io.hangup.patient_until = None;
+                self.hangup.patient_until = None;
             }
-            let step = wait.next(begun.elapsed(), &*worker);
-            self.entry.waker.set_queued(wait.queued_keys());
+            let step = self.wait.next(begun.elapsed(), &*worker);
+            self.session.entry.waker.set_queued(self.wait.queued_keys());
             let reply = match step {
                 WaitStep::TimedOut => Some(self.timeout_reply()),
-                WaitStep::Attempt => self.attempt(wait, &mut io).await?,
+                WaitStep::Attempt => self.attempt().await?,
                 WaitStep::Pause(leaves) => {
                     self.leave_queues(leaves);
                     None
@@ -228,9 +242,9 @@ impl Session {
                     self.leave_queues(leaves);
                     for (id, batch) in joins {
                         let joined = execute_on_leader(&worker, id, batch, RetryBudget::default());
-                        io.joins.push(Box::pin(async move { Ok((id, joined.await?.1)) }));
+                        self.joins.push(Box::pin(async move { Ok((id, joined.await?.1)) }));
                     }
-                    self.sleep(wait, &mut io).await?
+                    self.sleep().await?
                 }
             };
             if let Some(reply) = reply {
@@ -239,36 +253,36 @@ impl Session {
         }
     }
 
-    /// Waits for an event, and passes it to `wait`. Returns the reply if it ends the command.
-    async fn sleep(
-        &mut self,
-        wait: &mut BlockedWait,
-        io: &mut WaitIo,
-    ) -> io::Result<Option<Vec<u8>>> {
-        let due = wait.next_timer().and_then(|due| io.begun.checked_add(due));
+    /// Waits for an event, and passes it to the core. Returns the reply if it ends the command.
+    async fn sleep(&mut self) -> io::Result<Option<Vec<u8>>> {
+        let due = self.wait.next_timer().and_then(|due| self.begun.checked_add(due));
         let event = tokio::select! {
             biased;
-            event = poll_fn(|context| self.poll_event(wait.is_paused(), io, context)) => event?,
+            event = poll_fn(|context| self.poll_event(context)) => event?,
             Some(()) = OptionFuture::from(due.map(sleep_until)) => Event::Timer,
         };
-        self.executor.renew_period();
-        let now = io.begun.elapsed();
+        self.session.executor.renew_period();
+        let now = self.begun.elapsed();
         match event {
             Event::Gone => return Err(io::Error::other("the client disconnected")),
             Event::Joined((id, replies)) => {
-                return Ok(wait.on_join_replies(id, &replies, now).err());
+                return Ok(self.wait.on_join_replies(id, &replies, now).err());
             }
-            Event::PauseEnded => wait.on_pause_ended(),
+            Event::PauseEnded => self.wait.on_pause_ended(),
             Event::Timer => {
-                if wait.on_timer(now, self.worker.node.limits().failover_wait, &*self.worker) {
-                    drop(self.check_in(&mut wait.call));
+                if self.wait.on_timer(
+                    now,
+                    self.session.worker.node.limits().failover_wait,
+                    &*self.session.worker,
+                ) {
+                    drop(self.check_in());
                 }
             }
             Event::Woken(reasons) => {
                 for reason in reasons {
                     match reason {
-                        WakeReason::Turn(waiter) => wait.call.wake(&waiter),
-                        WakeReason::LeaderChanged => wait.on_leader_changed(),
+                        WakeReason::Turn(waiter) => self.wait.call.wake(&waiter),
+                        WakeReason::LeaderChanged => self.wait.on_leader_changed(),
                         WakeReason::Unblocked { by_error: true } => {
                             return Ok(Some(UNBLOCKED.into()));
                         }
@@ -285,56 +299,43 @@ impl Session {
     /// Returns the reply for a timeout.
     fn timeout_reply(&self) -> Vec<u8> {
         let mut reply = Vec::new();
-        Reply::new(&mut reply, self.state.client.resp3).nil_array();
+        Reply::new(&mut reply, self.session.state.client.resp3).nil_array();
         reply
     }
 
     /// Makes one attempt of the blocking command, and returns the reply if the command has finished.
-    async fn attempt(
-        &mut self,
-        wait: &mut BlockedWait,
-        io: &mut WaitIo,
-    ) -> io::Result<Option<Vec<u8>>> {
-        if !wait.call.is_expired() {
-            io.budget = RetryBudget::default();
+    async fn attempt(&mut self) -> io::Result<Option<Vec<u8>>> {
+        if !self.wait.call.is_expired() {
+            self.budget = RetryBudget::default();
         }
         let begun = Instant::now();
-        let (mut reply, left) = self.run_once(&mut wait.call, io).await?;
-        if is_replaced(&reply) {
-            // An attempt without a reply was never started, and is repeated without a delay.
-            reply.clear();
-        }
-        self.note_last(begun);
-        let has_ended = wait.on_attempt_reply(&reply, left, io.begun.elapsed());
+        let (reply, left) = self.run_once().await?;
+        self.session.note_last(begun);
+        let has_ended = self.wait.on_attempt_reply(&reply, left, self.begun.elapsed());
         Ok(has_ended.then(|| if is_nil(&reply) { self.timeout_reply() } else { reply }))
     }
 
     /// Runs the command once. Returns the reply, and the partition whose queues the client left in
     /// the same batch, if any.
-    async fn run_once(
-        &mut self,
-        call: &mut BlockedCall,
-        WaitIo { budget, hangup, .. }: &mut WaitIo,
-    ) -> io::Result<(Vec<u8>, Option<PartitionId>)> {
+    async fn run_once(&mut self) -> io::Result<(Vec<u8>, Option<PartitionId>)> {
         // The client's user may have been deleted while this node was stalled.
-        if !self.worker.logins.are_users_confirmed() {
-            self.worker.logins.await_users().await;
-            if self.entry.signal.is_killed() {
-                return Err(super::killed());
+        if !self.session.worker.logins.are_users_confirmed() {
+            self.session.worker.logins.await_users().await;
+            if self.session.entry.signal.is_killed() {
+                return Err(killed());
             }
         }
-        let Session { executor, input, worker, entry, state, .. } = self;
+        let BlockedClient { session, hangup, budget, .. } = self;
+        let Session { executor, input, worker, entry, state, .. } = &mut **session;
         // One write can wake any number of `XREAD` clients. The other commands are never deferred.
-        let reads = call.spec().flags & WRITE == 0;
+        let reads = self.wait.call.spec().flags & WRITE == 0;
         let mut out = Vec::new();
         let mut reply = Reply::new(&mut out, state.client.resp3);
-        match call.pop(&place(&state.client, worker)) {
+        match self.wait.call.pop(&place(&state.client, worker)) {
             Pop::One(partition, batch) => {
                 let limit = if reads { ReplyLimit::Each } else { ReplyLimit::None };
                 let count = batch.len();
-                executor.is_partial = true;
-                let replies = executor.execute(partition, batch, limit, budget).await?;
-                executor.is_partial = false;
+                let replies = executor.attempt(partition, batch, limit, budget).await?;
                 let (out, has_left) = BlockedCall::parse_replies(&replies, count);
                 return Ok((out, has_left.then_some(partition)));
             }
@@ -360,22 +361,22 @@ impl Session {
         Ok((out, None))
     }
 
-    fn poll_event(
-        &mut self,
-        is_paused: bool,
-        io: &mut WaitIo,
-        context: &mut Context<'_>,
-    ) -> Poll<io::Result<Event>> {
-        if io.hangup.is_gone(&mut self.input, &self.entry, &self.worker, context)? {
+    fn poll_event(&mut self, context: &mut Context<'_>) -> Poll<io::Result<Event>> {
+        if self.hangup.is_gone(
+            &mut self.session.input,
+            &self.session.entry,
+            &self.session.worker,
+            context,
+        )? {
             return Poll::Ready(Ok(Event::Gone));
         }
-        if let Poll::Ready(wakeups) = self.entry.waker.poll(context) {
+        if let Poll::Ready(wakeups) = self.session.entry.waker.poll(context) {
             return Poll::Ready(Ok(Event::Woken(wakeups)));
         }
-        if let Poll::Ready(Some(answer)) = io.joins.poll_next_unpin(context) {
+        if let Poll::Ready(Some(answer)) = self.joins.poll_next_unpin(context) {
             return Poll::Ready(answer.map(Event::Joined));
         }
-        match is_paused && !self.worker.pauses.poll(context) {
+        match self.wait.is_paused() && !self.session.worker.pauses.poll(context) {
             true => Poll::Ready(Ok(Event::PauseEnded)),
             false => Poll::Pending,
         }

@@ -3,7 +3,7 @@
 //! The HTTP handler holds the other end of a socket pair, and acts as an ordinary RESP3 client. The
 //! Session starts logged in as the user that the HTTP request has authenticated.
 
-use super::{Session, forget_topics, forget_watched};
+use super::Session;
 use crate::actors::worker::{OutputBuffer, WorkerState};
 use crate::net::http::SessionRequest;
 use crate::net::listen::TcpStream;
@@ -55,8 +55,6 @@ async fn run(request: SessionRequest, id: u64, worker: Rc<WorkerState>) -> io::R
         never = kill_when_ended => never,
         served = output.flush_during(session.run()) => served,
     };
-    session.record_pending(b"");
-    forget_watched(&mut session.state, &session.worker);
-    forget_topics(&mut session.state, &session.worker);
+    session.release();
     served
 }

@@ -1,64 +1,30 @@
 //! Access control for a connection: the TLS handshake, the login, and the authorisation of each
-//! request ([`authorise`]).
+//! request ([`authorise`]). [`quorate_acl::guard`] and [`quorate_commands::gate`] make the decisions.
 
+use super::input::request_limits;
 use super::next::Deferral;
 use super::transaction::forget_watched;
-use super::{Session, State, killed, node_query};
+use super::{Session, State};
+use crate::actors::requester::killed;
 use crate::actors::worker::{ClientEntry, WorkerState};
 use crate::net::listen::{TcpStream, reject};
-use quorate_acl::user::{DEFAULT, User};
+use quorate_acl::guard::Clearance;
+use quorate_acl::user::DEFAULT;
 use quorate_base::ids::TableIndex;
 use quorate_commands::argv::Argv;
 use quorate_commands::audit::{AuditClass, AuditedAction};
 use quorate_commands::client::Client;
 use quorate_commands::reply::Reply;
-use quorate_commands::spec::{CLUSTER_MODE, NO_AUTH, RESETS, Spec};
+use quorate_commands::spec::{CLUSTER_MODE, RESETS, Spec};
 use quorate_commands::transaction::Queue;
 use quorate_commands::{CommandError, gate};
 use quorate_config::Encryption;
-use quorate_resp::Limits;
 use quorate_transport::dial::TLS_REQUIRED;
 use quorate_transport::stream::Stream;
 use quorate_transport::tls::begins_handshake;
 use std::future::poll_fn;
 use std::io;
-use std::sync::Arc;
 use std::task::Poll;
-
-/// The request limits of an unauthenticated client, as in Redis. They fit `HELLO` with all of its
-/// options.
-const UNAUTHENTICATED_LIMITS: Limits =
-    Limits { arg_bytes: 16 << 10, argv: 10, line_bytes: 16 << 10, request_bytes: 64 << 10 };
-
-/// The reply bytes that an unauthenticated client may leave unread before it is disconnected.
-const UNAUTHENTICATED_UNSENT_MAX: usize = 64 << 10;
-
-/// The number of rounds after which a client that is still unauthenticated is disconnected. A round
-/// is one read, or the number of requests in the next constant. Other clients are served between
-/// rounds.
-const UNAUTHENTICATED_TURNS_MAX: u16 = 256;
-const UNAUTHENTICATED_PIPELINE: usize = 16;
-
-pub(super) const NO_LOGIN: &str = "NOAUTH Authentication required.";
-pub(super) const UNCONFIRMED: &str = "CLUSTERDOWN this node cannot reach a majority \
-     to confirm its users and settings: the command was not executed";
-
-/// A Session's cached view of its client's permissions.
-#[derive(Default)]
-pub(super) struct Guard {
-    /// `None` if the client is unauthenticated.
-    user: Option<Arc<User>>,
-    /// Whether all requests are allowed without a check.
-    is_unrestricted: bool,
-    /// Whether this node could not confirm that its copy of the ACL users is current. Commands that
-    /// need a majority then wait or are rejected.
-    users_unconfirmed: bool,
-    /// Whether a wait for confirmed users has timed out since the last read from the client. If so,
-    /// further commands that need confirmation are rejected without waiting.
-    pub(super) has_waited: bool,
-    /// The number of rounds that the client has had while unauthenticated.
-    turns: u16,
-}
 
 /// The reason why a request may not proceed.
 pub(super) enum Denied {
@@ -66,38 +32,6 @@ pub(super) enum Denied {
     Answered,
     /// The request must wait, and is then authorised again.
     Deferred(Deferral),
-}
-
-impl Guard {
-    /// Returns whether a quick test shows that a request is allowed. False means that the full
-    /// [`check_rules`] is needed, not that the request is denied.
-    #[inline]
-    fn surely_allows(&self, spec: &Spec, argv: Argv<'_>) -> bool {
-        self.is_unrestricted
-            || !self.users_unconfirmed
-                && self.user.as_ref().is_some_and(|user| user.rights().fast_path_allows(spec, argv))
-    }
-
-    /// Returns the encoded ACL rules that are sent with the client's script calls.
-    pub(super) fn restrictions(&self) -> Arc<[u8]> {
-        self.user.as_ref().map_or_else(|| b"-@all"[..].into(), |user| user.restrictions().clone())
-    }
-
-    /// Returns the maximum number of requests that are executed together.
-    #[inline]
-    pub(super) fn pipeline(&self, worker: &WorkerState) -> usize {
-        if self.user.is_some() { worker.setup.limits.pipeline } else { UNAUTHENTICATED_PIPELINE }
-    }
-
-    /// Returns whether the client is logged in.
-    pub(super) fn is_logged_in(&self) -> bool {
-        self.user.is_some()
-    }
-
-    /// Returns the size limits for the client's requests.
-    pub(super) fn limits(&self, worker: &WorkerState) -> Limits {
-        if self.user.is_some() { node_query::limits(worker) } else { UNAUTHENTICATED_LIMITS }
-    }
 }
 
 /// Runs a new client's TLS handshake, if any, and logs it in as the default user if that needs no
@@ -160,9 +94,7 @@ impl State {
     pub(super) fn reload_user(&mut self) {
         let user = self.entry.login.user();
         self.client.user = user.as_ref().map(|user| user.name().clone());
-        self.guard.is_unrestricted = !self.guard.users_unconfirmed
-            && user.as_ref().is_some_and(|user| user.restrictions().is_empty());
-        self.guard.user = user;
+        self.guard.set_user(user);
         self.info_changed = true;
     }
 }
@@ -177,16 +109,12 @@ impl Session {
     /// Reloads the client's user from the latest users, and enforces the limits on unauthenticated
     /// clients.
     pub(super) async fn review_login(&mut self) -> io::Result<()> {
-        let turns = self.entry.login.user().map_or(self.state.guard.turns + 1, |_| 0);
-        self.state.guard.turns = turns;
-        if turns > 1 {
+        if self.state.guard.count_round(self.entry.login.user().is_some()) {
             tokio::task::yield_now().await;
         }
-        self.state.guard.users_unconfirmed = self.worker.logins.await_users().await;
+        self.state.guard.are_users_unconfirmed = self.worker.logins.await_users().await;
         if self.entry.login.user().is_none() {
-            let is_greedy = turns > UNAUTHENTICATED_TURNS_MAX
-                || self.output.unsent() > UNAUTHENTICATED_UNSENT_MAX;
-            if is_greedy || self.entry.signal.is_killed() {
+            if self.state.guard.is_greedy(self.output.unsent()) || self.entry.signal.is_killed() {
                 return Err(killed());
             }
             // The default user's password may have been removed.
@@ -196,8 +124,8 @@ impl Session {
         let guard = &self.state.guard;
         // Unauthenticated clients, and all clients while the users are unconfirmed, are rechecked
         // in every round.
-        self.entry.login.has_changed.set(guard.users_unconfirmed || guard.user.is_none());
-        self.input.limits = guard.limits(&self.worker);
+        self.entry.login.has_changed.set(guard.are_users_unconfirmed || !guard.is_logged_in());
+        self.input.limits = request_limits(guard.is_logged_in(), &self.worker);
         Ok(())
     }
 
@@ -326,44 +254,22 @@ fn check_rules(
     reply: &mut Reply<'_>,
 ) -> Result<(), Denied> {
     let State { guard, queue, client, .. } = state;
-    let is_queued = queue.is_some() && !spec.is_exec();
-    let error = match &guard.user {
-        _ if spec.flags & NO_AUTH != 0 => return Ok(()),
-        None => NO_LOGIN.to_owned(),
-        Some(_)
-            if guard.users_unconfirmed
-                && !is_queued
-                && needs_majority(spec, client.table, worker) =>
-        {
-            match guard.has_waited {
-                true => UNCONFIRMED.to_owned(),
-                false => return Err(Denied::Deferred(Deferral::UsersConfirmed)),
-            }
-        }
-        Some(user) => {
-            // The rules may have changed since the commands were queued.
-            let queued = queue.iter().filter(|_| spec.is_exec()).flat_map(Queue::commands);
-            let checked = std::iter::once((spec, argv))
-                .chain(queued)
-                .try_for_each(|(spec, argv)| user.rights().check(spec, argv));
-            let Err(denial) = checked else { return Ok(()) };
-            let error = denial.error(user.name());
-            client.last = Some(spec);
-            worker.logins.deny(denial, if queue.is_some() { "multi" } else { "toplevel" }, client);
-            error
-        }
+    let needs_majority = || needs_majority(spec, client.table, worker);
+    let (error, denial) = match guard.check(spec, argv, queue.as_ref(), needs_majority) {
+        Clearance::Allowed => return Ok(()),
+        Clearance::Deferred => return Err(Denied::Deferred(Deferral::UsersConfirmed)),
+        Clearance::Rejected(error, denial) => (error, denial),
     };
+    if let Some(denial) = denial {
+        client.last = Some(spec);
+        worker.logins.deny(denial, if queue.is_some() { "multi" } else { "toplevel" }, client);
+    }
     worker.statistics.reject(spec);
+    reply.error(&error);
+    queue.iter_mut().for_each(Queue::mark_aborted);
     if spec.is_exec() {
-        // Keep the error code first, so that clients recognise the error as transient.
-        let begin =
-            if error == UNCONFIRMED { "" } else { "EXECABORT Transaction discarded because of: " };
-        reply.error(&format!("{begin}{error}"));
         state.queue = None;
         forget_watched(state, worker);
-    } else {
-        reply.error(&error);
-        queue.iter_mut().for_each(Queue::mark_aborted);
     }
     Err(Denied::Answered)
 }

@@ -3,15 +3,16 @@
 //! They are executed like any client's commands: they obey `CLIENT PAUSE`, appear in `MONITOR`, and
 //! count in the statistics.
 
-use super::executor::{Executor, ReplyLimit};
-use super::guard::{NO_LOGIN, UNCONFIRMED, check_state, needs_majority};
+use super::guard::{check_state, needs_majority};
+use super::place;
 use super::request::count_operation;
-use super::{place, slowlog_args};
 use crate::actors::budgets::Share;
+use crate::actors::executor::{Executor, ReplyLimit, slowlog_args};
 use crate::actors::worker::WorkerState;
 use crate::metrics::CommandClass;
 use crate::net::http::{Admit, Caller, ClientCredentials, Command, CommandReply};
 use base64::prelude::{BASE64_STANDARD, Engine};
+use quorate_acl::guard::{NO_LOGIN, UNCONFIRMED};
 use quorate_acl::ticket;
 use quorate_acl::user::{DEFAULT, User};
 use quorate_base::ids::PartitionId;

@@ -8,10 +8,10 @@
 //! The share is returned after the reply. It also expires, so that a request to an unavailable
 //! partition does not block other clients.
 
-use super::executor::Executor;
+use super::State;
 use super::request::GATHER_BYTES_MAX;
-use super::{State, node_query};
 use crate::actors::budgets::{CROWDED_FACTOR, Share};
+use crate::actors::executor::Executor;
 use crate::actors::worker::{ClientEntry, WorkerState};
 use bytes::BufMut;
 use quorate_batch::admission::{ClientAllowance, PartialRequest, READ_BYTES, RequestShare};
@@ -31,6 +31,22 @@ use tokio_util::io::poll_read_buf;
 
 /// The size of the read buffer of a subscriber, in bytes.
 const SUBSCRIBER_READ_BYTES: usize = 256;
+
+/// The request limits of an unauthenticated client, as in Redis. They fit `HELLO` with all of its
+/// options.
+const UNAUTHENTICATED_LIMITS: Limits =
+    Limits { arg_bytes: 16 << 10, argv: 10, line_bytes: 16 << 10, request_bytes: 64 << 10 };
+
+/// Returns the size limits for a client's requests, under the current settings.
+pub(super) fn request_limits(is_logged_in: bool, worker: &WorkerState) -> Limits {
+    if !is_logged_in {
+        return UNAUTHENTICATED_LIMITS;
+    }
+    let (limits, stats) = (worker.node.limits(), worker.node.stats());
+    let arg_bytes = stats.settings.size("proto-max-bulk-len");
+    let request_bytes = stats.settings.size("client-query-buffer-limit");
+    Limits { arg_bytes, argv: limits.arguments, line_bytes: limits.inline, request_bytes }
+}
 
 /// A connection's unprocessed requests.
 pub(super) struct Input {
@@ -155,7 +171,8 @@ impl Input {
         context: &mut Context<'_>,
     ) -> io::Result<bool> {
         // The limit may change while the client is blocked.
-        while self.buffer.is_empty() || self.buffer.len() < node_query::limits(worker).request_bytes
+        while self.buffer.is_empty()
+            || self.buffer.len() < request_limits(true, worker).request_bytes
         {
             if self.buffer.spare_capacity_mut().is_empty() {
                 let before = self.memory();

@@ -8,10 +8,11 @@
 //!
 //! [`Schedule`]: quorate_scripting::schedule::Schedule
 
-use super::executor::{Executor, Programs, ReplyLimit};
-use super::statistics::Recorder;
+use super::notices::process_notices;
 use super::transaction::forget_watched;
-use super::{Session, State, catalog, place, slowlog_args};
+use super::{Session, State, place};
+use crate::actors::executor::{Executor, Programs, ReplyLimit, slowlog_args};
+use crate::actors::script_catalog;
 use crate::actors::worker::WorkerState;
 use crate::metrics::CommandClass;
 use quorate_base::ids::Now;
@@ -20,7 +21,7 @@ use quorate_commands::CommandResult;
 use quorate_commands::argv::Argv;
 use quorate_commands::reply::Reply;
 use quorate_commands::scripts::{Callee, ScriptCommand};
-use quorate_commands::spec::{self, Run, Spec};
+use quorate_commands::spec::Spec;
 use quorate_commands::transaction::Queue;
 use quorate_scripting::route::{PartitionRoute, ProgramRoutes};
 use quorate_scripting::script::Script;
@@ -30,26 +31,13 @@ use std::rc::Rc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Returns whether a request may join a round that has a script.
-///
-/// A command that the Session answers itself would take effect before the script. After `RESET`,
-/// for example, the script's audit records would name the wrong user. `MONITOR` shows a command when
-/// it is gathered, and would likewise show it before the commands of the script.
-#[inline(never)]
-pub(super) fn may_follow_script(argv: Argv<'_>, worker: &WorkerState) -> bool {
-    spec::lookup(argv.name()).is_some_and(|spec| {
-        spec.callee().is_some()
-            || matches!(spec.run, Run::Data(_) | Run::Control(_)) && !worker.monitors.any()
-    })
-}
-
 impl Programs {
     /// Returns the clocks of the round's scripts, or `None` if the script cache's lease has expired.
     #[inline]
     fn leased_clocks(&mut self, worker: &Rc<WorkerState>) -> Option<(Now, u64)> {
         if self.clocks.is_none() {
             let now = (worker.setup.clock)();
-            self.clocks = (!catalog::lease_expired(worker, now))
+            self.clocks = (!script_catalog::lease_expired(worker, now))
                 .then(|| (now, worker.clock.micros(Instant::now())));
         }
         self.clocks
@@ -125,7 +113,7 @@ fn add_call(
     let locks_lane = executor.locks_lane();
     let (programs, round) = executor.programs();
     programs.prepare(argv, round.has_scripts(), state, worker);
-    programs.schedule.calls.report_changes(state.reads.expects_writes());
+    programs.schedule.calls.report_changes(state.access.expects_writes());
     with_routes(state, worker, locks_lane, |routes| {
         let chance = (micros, worker.scripts.seed(micros));
         programs.schedule.calls.push((spec, callee), argv, script, &routes.place, chance)?;
@@ -187,8 +175,8 @@ impl Session {
         out: &mut Vec<u8>,
     ) -> io::Result<()> {
         let (worker, mut budget) = (self.worker.clone(), RetryBudget::default());
-        catalog::renew_if_expired(&worker, &mut budget).await;
-        let script = match catalog::look_up(&worker, &mut budget, callee, argv).await {
+        script_catalog::renew_if_expired(&worker, &mut budget).await;
+        let script = match script_catalog::look_up(&worker, &mut budget, callee, argv).await {
             Ok(script) => script,
             Err(error) => {
                 Reply::new(out, false).error_bytes(&error);
@@ -286,12 +274,12 @@ impl Session {
         if !queue.calls_scripts() {
             return Ok(lookups);
         }
-        catalog::renew_if_expired(worker, budget).await;
+        script_catalog::renew_if_expired(worker, budget).await;
         for (spec, argv) in queue.commands().filter(|(spec, _)| needs_lookup(spec)) {
             let mut known = Vec::new();
             let reply = &mut Reply::new(&mut known, false);
             if let Some(callee) = spec.callee() {
-                match catalog::look_up(worker, budget, callee, argv).await {
+                match script_catalog::look_up(worker, budget, callee, argv).await {
                     Ok(script) => {
                         lookups.push(Ok(script));
                         continue;
@@ -301,7 +289,7 @@ impl Session {
             } else {
                 let (user, period) =
                     ((self.state.client.user_name(), false), self.executor.period());
-                catalog::serve(worker, ScriptCommand::Load, argv, user, period, reply).await;
+                script_catalog::serve(worker, ScriptCommand::Load, argv, user, period, reply).await;
             }
             let is_final =
                 |error: &[u8]| error.starts_with(b"ERR") || error.starts_with(b"NOSCRIPT");
@@ -323,7 +311,7 @@ impl Session {
     async fn run_alone(&mut self) -> io::Result<Vec<u8>> {
         let mut answer = Vec::new();
         let keep = |_, reply: &[u8]| answer.extend_from_slice(reply);
-        self.executor.run(ReplyLimit::Each, Recorder::Parts(&self.state), keep).await?;
+        self.executor.run(ReplyLimit::Each, self.state.recorder(false), keep).await?;
         Ok(answer)
     }
 
@@ -331,13 +319,13 @@ impl Session {
     /// for `WAIT`, and processes their notices. This must precede their replies.
     pub(super) async fn finish_programs(&mut self) -> io::Result<()> {
         let Some(programs) = &mut self.executor.programs else { return Ok(()) };
-        for table in programs.caller.iter().flat_map(|caller| caller.other_tables.take().iter()) {
+        for table in programs.take_other_tables().iter() {
             self.state.client.written.insert(table);
         }
         let notices = std::mem::take(&mut programs.schedule.notices);
         match notices.is_empty() {
             true => Ok(()),
-            false => Box::pin(self.process_notices(&notices)).await,
+            false => Box::pin(process_notices(self.requester(), &notices)).await,
         }
     }
 

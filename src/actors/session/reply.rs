@@ -1,8 +1,8 @@
 //! The last step of a command: writing its reply, with backpressure for slow readers.
 
-use super::executor::ReplyLimit;
-use super::statistics::Recorder;
-use super::{Session, killed};
+use super::Session;
+use crate::actors::executor::ReplyLimit;
+use crate::actors::requester::killed;
 use quorate_sys::process::send_queue_bytes;
 use std::future::poll_fn;
 use std::io;
@@ -72,7 +72,7 @@ impl Session {
                 self.executor.release_share();
             }
             let progress =
-                poll_fn(|context| self.executor.poll(Recorder::Commands(&self.state), context));
+                poll_fn(|context| self.executor.poll(self.state.recorder(true), context));
             let is_cut_short = match self.out.len() {
                 len if len == 0 || has_scripts => Some(progress.await),
                 1..WRITE_BYTES => timeout(WRITE_DELAY_MAX, progress).await.ok(),

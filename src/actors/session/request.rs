@@ -3,13 +3,13 @@
 //! Nothing here waits. A command is answered at once, joins the [`Executor`]'s *round* (the
 //! pipelined commands that run together), or ends the round with the [`Next`] action.
 
-use super::executor::{Executor, TRANSACTIONS_MAX};
 use super::guard::{Denied, authorise};
 use super::next::{Barrier, Next};
-use super::programs::{add_cached_call, add_exec, cached_scripts, may_follow_script};
-use super::pubsub::{forget_topics, note_reads, publish};
+use super::programs::{add_cached_call, add_exec, cached_scripts};
+use super::pubsub::{forget_topics, publish};
 use super::transaction::{control_transaction, enqueue, forget_watched};
-use super::{Session, State, cluster_mode, place, slowlog_args};
+use super::{Session, State, cluster_mode, place};
+use crate::actors::executor::{Executor, TRANSACTIONS_MAX, slowlog_args};
 use crate::actors::worker::WorkerState;
 use crate::metrics::CommandClass;
 use quorate_base::size::ARGUMENT_BYTES;
@@ -26,6 +26,7 @@ use quorate_commands::scripts::ScriptCommand;
 use quorate_commands::session;
 use quorate_commands::spec::{self, Control, PROBES, SessionFn, Spec, WRITE};
 use quorate_commands::transaction::Queue;
+use quorate_scripting::schedule::may_follow_script;
 use std::ops::ControlFlow::{self, Break, Continue};
 use std::rc::Rc;
 use std::time::Duration;
@@ -43,7 +44,7 @@ impl Session {
     pub(super) fn gather(&mut self) -> Next {
         let mut next = Next::Read;
         let (mut bytes, mut arguments) = (0, 0);
-        let pipeline = self.state.guard.pipeline(&self.worker);
+        let pipeline = self.state.guard.pipeline(self.worker.setup.limits.pipeline);
         self.state.is_awake = false;
         // Refresh only once per round, so that all operations on a key go to the same node.
         self.executor.refresh_routes();
@@ -65,7 +66,8 @@ impl Session {
                     break;
                 }
             };
-            if self.executor.round.has_scripts() && !may_follow_script(argv, &self.worker)
+            if self.executor.round.has_scripts()
+                && !may_follow_script(argv, self.worker.monitors.any())
                 || self.state.watching.is_pending() && !self.state.watching.may_accompany(argv)
             {
                 self.held = argv.from(0).collect();
@@ -441,11 +443,11 @@ fn apply_modes(
         cluster_mode::intercept(spec, argv, state, worker, reply)?;
     }
     if state.client.tracking.is_on {
-        if spec.has(PROBES) && state.reads.may_write && state.queue.is_none() {
+        if spec.has(PROBES) && state.access.may_write && state.queue.is_none() {
             worker.statistics.count_call(spec);
             return Break(Some(Next::Run(Barrier::Ping(spec, argv.from(0).collect()))));
         }
-        note_reads(spec, argv, state);
+        state.access.add(spec, argv, &mut state.client, state.queue.as_ref());
     }
     Continue(())
 }

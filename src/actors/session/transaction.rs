@@ -1,14 +1,14 @@
-//! The commands that control a connection's transaction: `MULTI`, `EXEC`, `DISCARD` and `WATCH`.
+//! The effects of `MULTI`, `EXEC`, `DISCARD` and `WATCH` on a connection.
+//! [`quorate_commands::transaction`] makes the decisions.
 
-use super::retry::send;
-use super::{State, node_query};
+use super::State;
+use crate::actors::executor::send;
 use crate::actors::worker::WorkerState;
-use quorate_batch::refusal::Refusal;
+use quorate_base::ids::TableIndex;
 use quorate_commands::argv::Argv;
-use quorate_commands::refusal_text;
 use quorate_commands::reply::Reply;
-use quorate_commands::spec::{Control, NO_MULTI, Spec};
-use quorate_commands::transaction::Queue;
+use quorate_commands::spec::{Control, Spec};
+use quorate_commands::transaction::{ControlStep, Queue, QueueLimits, control};
 use tokio::time::Instant;
 
 /// Clears a client's watched keys, locally and at their partitions. If a request is lost, the
@@ -23,7 +23,7 @@ pub(super) fn forget_watched(state: &mut State, worker: &WorkerState) {
     }
 }
 
-/// Queues a command, or replies with an error and marks the transaction as aborted.
+/// Queues a command in the client's open transaction.
 pub(super) fn enqueue(
     spec: &'static Spec,
     argv: Argv<'_>,
@@ -33,65 +33,41 @@ pub(super) fn enqueue(
 ) {
     let Some(queue) = &mut state.queue else { return };
     let table = queue.selected().unwrap_or(state.client.table);
-    let key_max = worker.setup.limits.key;
-    let mut keys = spec.keys.positions(argv.len()).map(|at| argv.get(at).len());
-    let queued = if spec.flags & NO_MULTI != 0 {
-        Err("ERR Command not allowed inside a transaction".into())
-    } else if node_query::grows_when_full(spec, argv, table, worker) {
-        Err(refusal_text(&Refusal::OutOfMemory).into())
-    } else if keys.any(|length| length > key_max) {
-        Err(format!("ERR key is longer than {key_max} bytes: shorten it, or raise limits.key")
-            .into())
-    } else {
-        let sized = worker.node.with_block_size(spec, argv);
-        let argv = sized.as_ref().map_or(argv, |sized| sized.argv());
-        queue.push(spec, argv, worker.setup.limits.transaction)
+    let limits = QueueLimits {
+        key_bytes: worker.setup.limits.key,
+        bytes: worker.setup.limits.transaction,
+        is_full: grows_when_full(spec, argv, table, worker),
     };
-    match queued {
-        Ok(()) => reply.simple("QUEUED"),
-        Err(error) => {
-            queue.mark_aborted();
-            reply.error(&error);
-        }
-    }
+    let sized = worker.node.with_block_size(spec, argv);
+    queue.enqueue(spec, sized.as_ref().map_or(argv, |sized| sized.argv()), limits, reply);
 }
 
-/// Handles `MULTI`, `EXEC`, `DISCARD` and `UNWATCH`, and a `WATCH` inside `MULTI`. Returns the
-/// queue that an `EXEC` must run, and otherwise writes the command's reply.
+/// Returns whether a command must be refused as out of memory: it may allocate, the table is at its
+/// limit, and one of its keys has a replica here. Keys without a local replica are checked by their
+/// leader.
+fn grows_when_full(spec: &Spec, argv: Argv<'_>, table: TableIndex, worker: &WorkerState) -> bool {
+    let here = |at: usize| {
+        let partition = worker.setup.slot_map.partition_of_key(table, argv.get(at));
+        worker.router.holds(partition)
+    };
+    spec.adds_data()
+        && worker.full_tables.get().contains(table)
+        && spec.keys.positions(argv.len()).any(here)
+}
+
+/// Handles a command that controls the transaction. Returns the queue that an `EXEC` must run, and
+/// otherwise writes the command's reply.
 pub(super) fn control_transaction(
-    control: Control,
+    command: Control,
     state: &mut State,
     worker: &WorkerState,
     reply: &mut Reply<'_>,
 ) -> Option<Queue> {
-    match control {
-        Control::Multi if state.queue.is_some() => reply.error("ERR MULTI calls can not be nested"),
-        Control::Multi => {
-            state.queue = Some(Queue::default());
-            state.multi_round = state.client.usage.rounds;
-            reply.ok();
-        }
-        Control::Discard if state.queue.is_none() => reply.error("ERR DISCARD without MULTI"),
-        Control::Discard => {
-            state.queue = None;
-            forget_watched(state, worker);
-            reply.ok();
-        }
-        Control::Unwatch(_) => {
-            forget_watched(state, worker);
-            reply.ok();
-        }
-        Control::Watch(_) => reply.error("ERR WATCH inside MULTI is not allowed"),
-        Control::Exec => {
-            let Some(queue) = state.queue.take() else {
-                reply.error("ERR EXEC without MULTI");
-                return None;
-            };
-            if let Err(error) = queue.check() {
-                forget_watched(state, worker);
-                reply.error(&error);
-                return None;
-            }
+    match control(command, &mut state.queue, reply) {
+        ControlStep::Answered => {}
+        ControlStep::Begun => state.multi_round = state.client.usage.rounds,
+        ControlStep::Unwatch => forget_watched(state, worker),
+        ControlStep::Execute(queue) => {
             state.info_changed = true;
             state.client.micros = worker.clock.micros(Instant::now());
             queue.record_writes(&mut state.client);

@@ -16,6 +16,7 @@
 
 use super::{BlockedCall, QueuedKey, is_failure};
 use crate::command::Spec;
+use crate::error::is_replaced;
 use quorate_base::ids::{NodeId, PartitionId, Term};
 use quorate_base::rules::{Rule, enabled};
 use quorate_batch::retry::BlockedBackoff;
@@ -269,6 +270,8 @@ impl BlockedWait {
         left: Option<PartitionId>,
         now: Duration,
     ) -> bool {
+        // An attempt that a split or merge has rejected was never started, and needs no delay.
+        let reply = if is_replaced(reply) { b"" } else { reply };
         if self.call.on_attempt_reply(reply, left) {
             return true;
         }

@@ -107,3 +107,28 @@ fn command_is_planned_again_for_the_new_partitions() {
     let late = command.on_result(replaced(), &place(&after), || false);
     assert!(matches!(late, KeyedStep::Answered(answer) if answer.starts_with(b"-TRYAGAIN")));
 }
+
+#[test]
+fn fan_out_follows_splits_and_merges() {
+    let [one, two, many] = [1, 2, 12].map(|count| SlotMap::new(SlotRanges::new(count), |_| 0));
+    let (table, hasher) = (TableIndex::default(), KeyHasher::new(1));
+    let place =
+        |slot_map| RoutingContext { slot_map, hasher, table, resp3: false, key_bytes_max: 100 };
+    let args = ArgvBuf::from_iter(["DBSIZE"]);
+    let plan = plan::plan(spec::find(args.argv()).unwrap(), args.argv(), &place(&two));
+    let (_, layout) = plan.into_parts(args.argv()).unwrap();
+    let command = &mut FanOut { argv: args.argv(), table, resp3: false, share: None, layout };
+    let (mut counted, mut rejected) = (Replies::default(), Replies::default());
+    counted.push(b":1\r\n");
+    Redis::refuse(&Refusal::Replaced, &mut rejected.bytes);
+    rejected.end();
+    let replies = [counted, rejected];
+    assert!(next_parts(command, &replies[..1], &place(&many), || true).is_none());
+    assert!(next_parts(command, &replies, &place(&many), || false).is_none());
+    for (slot_map, count) in [(&one, 1), (&many, 12)] {
+        assert_eq!(next_parts(command, &replies, &place(slot_map), || true).unwrap().len(), count);
+        let mut sum = Vec::new();
+        command.layout.merge(&vec![replies[0].clone(); count], &mut Reply::new(&mut sum, false));
+        assert_eq!(sum, format!(":{count}\r\n").as_bytes());
+    }
+}

@@ -1,25 +1,31 @@
 //! Records completed batches and commands in the thread's statistics, its hot keys and its slow
 //! log.
 
-use super::{Session, State};
 use crate::actors::worker::WorkerState;
 use crate::metrics::CommandClass;
 use quorate_batch::machine::StateMachine;
 use quorate_batch::{Batch, Replies};
-use quorate_commands::latency::SlowArgs;
+use quorate_commands::acl::redacted;
+use quorate_commands::argv::Argv;
+use quorate_commands::client::Client;
+use quorate_commands::latency::{SlowArgs, Spelling};
 use quorate_commands::spec::{self, Spec};
 use quorate_commands::{Redis, tracking};
 use quorate_scripting::call::is_call;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// The meaning of a round's operations, which determines how they are recorded.
+/// The sender and the meaning of a round's operations, which determine how they are recorded.
 #[derive(Clone, Copy)]
-pub(super) enum Recorder<'a> {
-    /// Each is a command of this client.
-    Commands(&'a State),
-    /// They are parts of one command, such as `DBSIZE`, which is timed and counted as a whole.
-    Parts(&'a State),
+pub(crate) struct Recorder<'a> {
+    pub client: &'a Client,
+    /// The name of the round's first command as the client spelled it.
+    pub spelling: &'a Spelling,
+    /// Whether the client tracks keys with `NOLOOP`, and expects its own writes in this round.
+    pub confirms_writes: bool,
+    /// Whether each operation is a command. Otherwise they are parts of one command, such as `DBSIZE`,
+    /// which is timed and counted as a whole.
+    pub counts_commands: bool,
 }
 
 impl Recorder<'_> {
@@ -33,21 +39,20 @@ impl Recorder<'_> {
         took: Duration,
         waited: Duration,
     ) {
-        let (Recorder::Commands(state) | Recorder::Parts(state)) = self;
-        if let Recorder::Commands(_) = self {
+        if self.counts_commands {
             worker.statistics.note_batch(took, waited, batch, replies);
         }
         worker.hot_keys.sample_batch(batch, replies.len().min(batch.len()));
-        if state.reads.writing {
-            confirm_writes(worker, state.client.id, batch, replies);
+        if self.confirms_writes {
+            confirm_writes(worker, self.client.id, batch, replies);
         }
         // The Session records the duration of programs at the end of their round.
         let first = batch.heads().next().filter(|head| !is_call(*head));
         let Some(first) = first.and_then(|head| spec::by_code(head.code)) else { return };
-        worker.slow.record(took, Some(first.0), &state.client, || {
+        worker.slow.record(took, Some(first.0), self.client, || {
             let op = batch.op(0);
             let name = spec::full_name(first.0);
-            let name = state.spelling.of(name.split('|').next().unwrap_or_default());
+            let name = self.spelling.of(name.split('|').next().unwrap_or_default());
             let argv: Vec<&[u8]> = std::iter::once(&name[..]).chain(op.args.iter()).collect();
             let mut argv = SlowArgs::new(argv.into_iter());
             if batch.len() > 1 {
@@ -59,14 +64,16 @@ impl Recorder<'_> {
     }
 
     /// Records the duration of a command that no Bucket has timed.
-    pub(super) fn command(
+    pub(crate) fn command(
         self,
         worker: &WorkerState,
         spec: &'static Spec,
         args: impl FnOnce() -> SlowArgs,
         begun: Instant,
     ) {
-        let Recorder::Commands(state) = self else { return };
+        if !self.counts_commands {
+            return;
+        }
         let took = begun.elapsed();
         let class = match spec.is_exec() || spec.data().is_some() {
             true => CommandClass::Transaction,
@@ -74,7 +81,7 @@ impl Recorder<'_> {
             false => CommandClass::Other,
         };
         worker.statistics.record_time(spec, class, took);
-        worker.slow.record(took, Some(spec), &state.client, args);
+        worker.slow.record(took, Some(spec), self.client, args);
     }
 }
 
@@ -92,12 +99,7 @@ fn confirm_writes(worker: &WorkerState, client: u64, batch: &Batch, replies: &Re
     }
 }
 
-impl Session {
-    /// Records the duration of the barrier command that has just finished.
-    pub(super) fn note_last(&mut self, begun: Instant) {
-        let args = std::mem::take(&mut self.slowlog_args);
-        if let Some(spec) = self.state.client.last {
-            Recorder::Commands(&self.state).command(&self.worker, spec, || args, begun);
-        }
-    }
+/// Returns a request's arguments for the slow log, with secrets redacted.
+pub(crate) fn slowlog_args(argv: Argv<'_>) -> SlowArgs {
+    SlowArgs::new(redacted(argv))
 }

@@ -1,8 +1,8 @@
 //! The `SCRIPT` and `FUNCTION` commands, and script lookup. All of them query the catalog
 //! partition.
 
-use super::retry::execute_for_client;
 use crate::actors::catalog::CatalogClient;
+use crate::actors::executor::execute_for_client;
 use crate::actors::messages::execute::{Execute, ReplyTo};
 use crate::actors::worker::WorkerState;
 use futures::future::join_all;

@@ -12,16 +12,25 @@
 //! read: it returns only the size. The executor reserves that much of the node's reply budget (a
 //! *share*), and resends the `GET`. A thousand such clients thus take turns.
 
-use super::retry::Retry;
-use super::statistics::Recorder;
-use super::under_locks::{Caller, commit};
-use super::{killed, slowlog_args};
+mod parts;
+mod recorder;
+mod retry;
+mod script_batch;
+mod under_locks;
+
+pub(super) use self::recorder::{Recorder, slowlog_args};
+pub(super) use self::retry::{execute_for_client, execute_on_leader, send};
+pub(super) use self::under_locks::commit;
+
+use self::retry::Retry;
+use self::under_locks::Caller;
 use crate::actors::budgets::Share;
 use crate::actors::messages::coordinator::{Begin, Start};
 use crate::actors::messages::execute::{Outcome, stopping};
+use crate::actors::requester::killed;
 use crate::actors::submission::{Served, Slot, Submitted};
 use crate::actors::worker::{ClientEntry, WorkerState};
-use quorate_base::ids::{Now, PartitionId, TableIndex};
+use quorate_base::ids::{Now, PartitionId, TableIndex, TableSet};
 use quorate_batch::admission::ClientAllowance;
 use quorate_batch::in_flight::{self, InFlight, op_keys, pipeline_key};
 use quorate_batch::machine::StateMachine;
@@ -81,9 +90,8 @@ pub(super) struct Executor {
     pub allowance: ClientAllowance,
     /// The share of the node's budget that large replies hold until they are written.
     pub share: Option<Share>,
-    /// Whether the operations are parts of a command that its caller plans again after a split or
-    /// merge.
-    pub is_partial: bool,
+    /// Whether the operations are the [parts] of one command.
+    is_partial: bool,
 }
 
 /// The state of a round's programs.
@@ -98,9 +106,17 @@ pub(super) struct Programs {
     /// The first program's request, for the slow log.
     pub first: SlowArgs,
     /// Created when the first program leaves its lane.
-    pub caller: Option<Rc<Caller>>,
+    caller: Option<Rc<Caller>>,
     /// The lanes whose next batch must carry the sources of its scripts.
     uncompiled: Vec<usize>,
+}
+
+impl Programs {
+    /// Returns the tables that scripts have written since the last call, besides those in which they
+    /// were called.
+    pub(super) fn take_other_tables(&self) -> TableSet {
+        self.caller.as_ref().map(|caller| caller.other_tables.take()).unwrap_or_default()
+    }
 }
 
 /// The way in which the size of replies is limited.
@@ -116,7 +132,7 @@ pub(super) enum ReplyLimit {
 
 impl ReplyLimit {
     /// Returns `self` if all operations only read, and otherwise no limit.
-    pub(super) fn for_reads(self, mut heads: impl Iterator<Item = OpHead>) -> ReplyLimit {
+    fn for_reads(self, mut heads: impl Iterator<Item = OpHead>) -> ReplyLimit {
         if heads.all(|head| Redis::access(head.code) == Access::Read) {
             self
         } else {
@@ -221,7 +237,7 @@ impl Executor {
 
     /// Returns the lane of a partition's current leader. The round must have no other operation on
     /// it.
-    pub(super) fn lane_of(&mut self, partition: PartitionId) -> u16 {
+    fn lane_of(&mut self, partition: PartitionId) -> u16 {
         self.refresh_routes();
         self.worker.routes.of(partition)
     }
@@ -316,6 +332,19 @@ impl Executor {
         self.round.clear(self.allowance.retained);
         self.pending.clear();
         Ok(())
+    }
+
+    /// Executes one operation on its partition's leader, and appends the reply.
+    pub(super) async fn run_one<'a>(
+        &mut self,
+        head: OpHead,
+        args: impl IntoIterator<Item = &'a [u8]>,
+        recorder: Recorder<'_>,
+        out: &mut Vec<u8>,
+    ) -> io::Result<()> {
+        let lane = self.lane_of(head.partition);
+        self.round.op(lane, head, args);
+        self.run(ReplyLimit::None, recorder, |_, reply| out.extend_from_slice(reply)).await
     }
 
     /// Executes a batch on a partition's leader, without recording statistics. Resends the batch

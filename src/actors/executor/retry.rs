@@ -34,7 +34,7 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
 
 /// Sends a batch to a partition's leader, without retries. The caller may drop the receiver.
-pub(super) fn send(
+pub(crate) fn send(
     worker: &WorkerState,
     partition: PartitionId,
     batch: Batch,
@@ -47,7 +47,7 @@ pub(super) fn send(
 ///
 /// # Errors
 /// When the node is stopping.
-pub(super) fn execute_on_leader<B: BorrowMut<RetryBudget>>(
+pub(crate) fn execute_on_leader<B: BorrowMut<RetryBudget>>(
     worker: &Rc<WorkerState>,
     partition: PartitionId,
     batch: Batch,
@@ -57,7 +57,7 @@ pub(super) fn execute_on_leader<B: BorrowMut<RetryBudget>>(
 }
 
 /// Like [`execute_on_leader`], for a request that a client has sent in `period`.
-pub(super) fn execute_for_client<B: BorrowMut<RetryBudget>>(
+pub(crate) fn execute_for_client<B: BorrowMut<RetryBudget>>(
     worker: &Rc<WorkerState>,
     period: Period,
     partition: PartitionId,

@@ -1,20 +1,19 @@
-//! `SAVE`, and the `SYNC` of `redis-cli --rdb`.
+//! The `SYNC` of `redis-cli --rdb`.
 //!
 //! The reply to `SYNC` is `$EOF:`, a random marker, the file, and the marker again. Once it has
 //! begun, a failure can only close the connection. The client then misses the second marker and
 //! fails, and the node logs the reason.
 
-use super::{Session, catalog};
+use super::Session;
+use crate::actors::admin::{error_text, parse_reply};
 use crate::actors::exporter::{Advance, Exporter};
-use crate::actors::messages::bucket::BucketQuery;
-use crate::actors::messages::execute::stopping;
-use crate::actors::wal_writer::SyncLog;
+use crate::actors::script_catalog;
 use crate::net::credentials::random;
+use quorate_acl::hex;
 use quorate_batch::retry::RetryBudget;
 use quorate_cluster::map::pending_split::SplitPhase;
 use quorate_commands::argv::ArgvBuf;
 use quorate_commands::dump::export::{ExportSource, ExportStep};
-use quorate_commands::node_query::WorkerRequest;
 use quorate_commands::reply::Reply;
 use quorate_commands::{plan, spec};
 use quorate_resp::{Value, backup_images};
@@ -33,50 +32,40 @@ const SEAL_WAIT: Duration = Duration::from_millis(100);
 /// The error text for a client.
 type Refused = String;
 
-impl Session {
-    /// Syncs this node's log, and advances `LASTSAVE` on all worker threads.
-    pub(super) async fn save(&mut self) -> io::Result<()> {
-        let wall = || (self.worker.setup.clock)().wall;
-        // Scripts wait until `LASTSAVE` changes, so a save must not share a second with the last.
-        let next = (self.worker.node.stats().last_save() + 1) * 1000;
-        let early = next.saturating_sub(wall().0);
-        if early > 0 {
-            sleep(Duration::from_millis(early.min(1000) + 1)).await;
-        }
-        let begun = wall();
-        let log = self.worker.router.log.as_ref().ok_or_else(stopping)?;
-        if !log.send(SyncLog).await.unwrap_or(false) {
-            return Err(stopping());
-        }
-        for bucket in &self.worker.router.buckets {
-            bucket.send(BucketQuery(WorkerRequest::Saved(begun))).await.map_err(|_| stopping())?;
-        }
-        Ok(())
-    }
+/// The export of an RDB file to a Session's client.
+pub(super) struct RdbExport<'a> {
+    session: &'a mut Session,
+    /// The random text that encloses the file. Its first 16 digits are the backup's name.
+    marker: String,
+}
 
+impl RdbExport<'_> {
     /// Sends the cluster's data as an RDB file, and ends the Session. If the export fails before
     /// its first byte, appends an error reply instead.
-    pub(super) async fn send_rdb(&mut self, out: &mut Vec<u8>) -> io::Result<()> {
-        let marker: String = random::<20>()?.iter().map(|byte| format!("{byte:02x}")).collect();
-        // The backup's name has 16 digits.
+    pub(super) async fn send(session: &mut Session, out: &mut Vec<u8>) -> io::Result<()> {
+        RdbExport { session, marker: hex(&random::<20>()?) }.run(out).await
+    }
+
+    async fn run(&mut self, out: &mut Vec<u8>) -> io::Result<()> {
+        let marker = self.marker.clone();
         let name = &marker[..16];
-        let before = self.output.sent();
+        let before = self.session.output.sent();
         let outcome = match self.begin_export(name).await? {
-            Ok(source) => self.stream_rdb(source, &marker).await,
+            Ok(source) => self.stream_rdb(source).await,
             Err(refused) => Err(refused),
         };
-        if !self.state.client.sync.omits_keys {
+        if !self.session.state.client.sync.omits_keys {
             // If this fails, the partitions drop their images once they are idle.
             self.call_cluster(["CLUSTER", "RELEASE", name].into_iter().collect()).await?;
         }
-        let (id, address) = (self.state.client.id, &self.state.client.address);
+        let (id, address) = (self.session.state.client.id, &self.session.state.client.address);
         let Err(error) = outcome else {
             log::info!(target: "backup", "exported an RDB file to client {id} at {address}");
             self.write_part(marker.as_bytes()).await?;
             return Err(io::Error::other("the RDB file is complete"));
         };
         log::warn!(target: "backup", "export to client {id} at {address} failed: {error}");
-        if self.output.sent() > before {
+        if self.session.output.sent() > before {
             return Err(io::Error::other(error));
         }
         Reply::new(out, false).error(&error);
@@ -85,12 +74,12 @@ impl Session {
 
     /// Starts the backup, and reads the function libraries as of the same moment.
     async fn begin_export(&mut self, name: &str) -> io::Result<Result<ExportSource, Refused>> {
-        let created = (self.worker.setup.clock)().wall;
+        let created = (self.session.worker.setup.clock)().wall;
         let libraries = match self.dump_libraries().await {
             Ok(libraries) => libraries,
             Err(refused) => return Ok(Err(refused)),
         };
-        if self.state.client.sync.omits_keys {
+        if self.session.state.client.sync.omits_keys {
             return Ok(Ok(ExportSource { images: Vec::new(), libraries, created }));
         }
         let reply = self.begin_backup(name).await?;
@@ -104,14 +93,14 @@ impl Session {
     /// Starts a backup that no split or merge will interrupt, because the client cannot start
     /// again. The controller waits for a running backup, unless it has already sent the seal.
     async fn begin_backup(&mut self, name: &str) -> io::Result<Value> {
-        let (begun, router) = (Instant::now(), self.worker.router.clone());
+        let (begun, router) = (Instant::now(), self.session.worker.router.clone());
         let is_sealing =
             || router.map().repartitions.iter().any(|one| one.phase == SplitPhase::Seal);
         loop {
             let was_sealing = is_sealing();
             let reply =
                 self.call_cluster(["CLUSTER", "BACKUP", name].into_iter().collect()).await?;
-            if !was_sealing && !is_sealing() || !self.worker.may_plan_again(begun) {
+            if !was_sealing && !is_sealing() || !self.session.worker.may_plan_again(begun) {
                 return Ok(reply);
             }
             self.call_cluster(["CLUSTER", "RELEASE", name].into_iter().collect()).await?;
@@ -120,22 +109,22 @@ impl Session {
     }
 
     async fn dump_libraries(&self) -> Result<Vec<u8>, Refused> {
-        match catalog::libraries(&self.worker, &mut RetryBudget::default()).await {
+        match script_catalog::libraries(&self.session.worker, &mut RetryBudget::default()).await {
             Ok((libraries, _)) => Ok(libraries.dump()),
             Err(error) => Err(String::from_utf8_lossy(&error).into_owned()),
         }
     }
 
     /// Writes the reply to `SYNC`, except for the final marker.
-    async fn stream_rdb(&mut self, source: ExportSource, marker: &str) -> Result<(), Refused> {
+    async fn stream_rdb(&mut self, source: ExportSource) -> Result<(), Refused> {
         fn refused(error: impl Display) -> Refused {
             format!("ERR {error}")
         }
-        let exporter = Exporter::spawn(source, self.worker.node.limits().backup);
+        let exporter = Exporter::spawn(source, self.session.worker.node.limits().backup);
         // The header waits for the first part, so that an early failure gets an error reply.
-        let (mut header, mut chunk) = (Some(format!("$EOF:{marker}\r\n")), Vec::new());
+        let (mut header, mut chunk) = (Some(format!("$EOF:{}\r\n", self.marker)), Vec::new());
         loop {
-            let mono = (self.worker.setup.clock)().mono;
+            let mono = (self.session.worker.setup.clock)().mono;
             let step = exporter.send(Advance { chunk: std::mem::take(&mut chunk), mono }).await;
             match step.map_err(refused)?.map_err(refused)? {
                 ExportStep::Read(request) => {
@@ -157,31 +146,19 @@ impl Session {
 
     /// Writes to the client, and waits until the socket has accepted all of it.
     async fn write_part(&mut self, bytes: &[u8]) -> io::Result<()> {
-        self.write(bytes).await?;
+        self.session.write(bytes).await?;
         let stalled = |_| io::Error::new(io::ErrorKind::TimedOut, "the client has stopped reading");
-        timeout(READER_TIMEOUT, self.finish()).await.map_err(stalled)?
+        timeout(READER_TIMEOUT, self.session.finish()).await.map_err(stalled)?
     }
 
     /// Runs one of the backup subcommands of `CLUSTER`, and returns its reply.
     async fn call_cluster(&mut self, request: ArgvBuf) -> io::Result<Value> {
         let (argv, mut out) = (request.argv(), Vec::new());
-        let place = self.worker.setup.routing_context(self.state.client.table, false);
+        let place =
+            self.session.worker.setup.routing_context(self.session.state.client.table, false);
         if let Some(plan) = spec::find(argv).map(|spec| plan::plan(spec, argv, &place)) {
-            self.execute(plan, argv, &mut out).await?;
+            self.session.execute(plan, argv, &mut out).await?;
         }
         Ok(parse_reply(&out))
-    }
-}
-
-/// Decodes a reply of this cluster. A malformed one becomes nil.
-pub(super) fn parse_reply(reply: &[u8]) -> Value {
-    Value::parse(reply).ok().flatten().map_or(Value::Nil, |(value, _)| value)
-}
-
-/// Returns the error for the client, given a reply of this cluster that was not the expected one.
-pub(super) fn error_text(reply: Value) -> String {
-    match reply {
-        Value::Error(error) => error,
-        _ => "ERR a partition's reply is missing or malformed".into(),
     }
 }

@@ -36,7 +36,7 @@ use tokio::time::{Instant, timeout};
 ///
 /// # Errors
 /// When the node is stopping.
-pub(super) async fn commit(
+pub(crate) async fn commit(
     request: &mut KeyedRequest,
     (allowance, period): (u32, Period),
     worker: &WorkerState,

@@ -12,10 +12,8 @@
 //! Nothing is ever deleted on the target. A key that has vanished here may have been moved by
 //! another `MIGRATE`, and the target then has the only copy.
 
-use super::persistence::{error_text, parse_reply};
-use super::retry::{execute_on_leader, send};
-use super::under_locks::commit;
-use super::{Session, killed};
+use crate::actors::executor::{commit, execute_on_leader, send};
+use crate::actors::requester::{Requester, killed};
 use crate::actors::worker::WorkerState;
 use crate::net::listen::{TcpStream, dial};
 use futures::future::join_all;
@@ -27,7 +25,6 @@ use quorate_commands::client::Client;
 use quorate_commands::dump::{RdbTarget, convert};
 use quorate_commands::migrate::Migration;
 use quorate_commands::plan::{self, Plan};
-use quorate_commands::reply::Reply;
 use quorate_commands::spec;
 use quorate_commands::transaction::{WatchedKeys, read_versions};
 use quorate_resp::{Value, encode_request};
@@ -36,10 +33,8 @@ use quorate_scripting::call::CallList;
 use quorate_scripting::transaction::{Step, Transaction, write_reply};
 use quorate_store::number::parse_int;
 use std::collections::VecDeque;
-use std::future::poll_fn;
 use std::io;
 use std::rc::Rc;
-use std::task::Poll;
 use std::time::Duration;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::time::timeout;
@@ -66,25 +61,19 @@ const STOPPING: &str = "UNKNOWN the node stopped during the command";
 /// The error text for a client.
 type Refused = String;
 
-impl Session {
-    /// Runs a `MIGRATE` and appends its reply.
-    pub(super) async fn migrate(&self, migration: &Migration, out: &mut Vec<u8>) -> io::Result<()> {
-        let client = Client { resp3: false, ..self.state.client.clone() };
-        let source = Source { worker: &self.worker, client, period: self.executor.period() };
-        let is_killed = poll_fn(|context| match self.entry.signal.poll_kill(context) {
-            true => Poll::Ready(()),
-            false => Poll::Pending,
-        });
-        let outcome = tokio::select! {
-            biased;
-            () = is_killed => return Err(killed()),
-            outcome = run(&source, migration) => outcome,
-        };
-        match outcome {
-            Ok(status) => Reply::new(out, false).simple(status),
-            Err(error) => Reply::new(out, false).error(&error),
-        }
-        Ok(())
+/// Runs a `MIGRATE`, and returns its status or its error text.
+///
+/// # Errors
+/// When the client has been killed.
+pub(super) async fn execute(
+    Requester { worker, client, entry, period, .. }: Requester<'_>,
+    migration: &Migration,
+) -> io::Result<Result<&'static str, Refused>> {
+    let source = Source { worker, client: Client { resp3: false, ..client.clone() }, period };
+    tokio::select! {
+        biased;
+        () = entry.signal.wait_for_kill() => Err(killed()),
+        outcome = run(&source, migration) => Ok(outcome),
     }
 }
 
@@ -155,6 +144,19 @@ async fn run(source: &Source<'_>, migration: &Migration) -> Result<&'static str,
         }
     }
     failure.map_or(Ok(if connection.is_some() { "OK" } else { "NOKEY" }), Err)
+}
+
+/// Decodes a reply of this cluster. A malformed one becomes nil.
+pub(crate) fn parse_reply(reply: &[u8]) -> Value {
+    Value::parse(reply).ok().flatten().map_or(Value::Nil, |(value, _)| value)
+}
+
+/// Returns the error for the client, given a reply of this cluster that was not the expected one.
+pub(crate) fn error_text(reply: Value) -> String {
+    match reply {
+        Value::Error(error) => error,
+        _ => "ERR a partition's reply is missing or malformed".into(),
+    }
 }
 
 fn unsendable(key: &[u8], reason: &str) -> Refused {
