@@ -33,11 +33,9 @@ use tokio::time::{Instant, sleep};
 /// the delay of their events, and clients that have just been given this node's address.
 const REDIRECT_TIME: Duration = Duration::from_millis(500);
 
-/// How long a stopping node pauses writes around its withdrawal from the Sentinels. On their event,
-/// go-redis closes its connections and resends the unanswered commands, so none may have started.
-const HOLD_TIME: Duration = Duration::from_millis(400);
-
-/// The part of [`HOLD_TIME`] before the withdrawal, in which the running writes finish.
+/// How long a stopping node pauses writes before it withdraws from the Sentinels. On their event,
+/// go-redis closes its connections and resends the unanswered commands, so none may be running. The
+/// pause lasts until the end of [`REDIRECT_TIME`].
 const QUIESCE_TIME: Duration = Duration::from_millis(150);
 
 /// How long a stopping node waits for clients to read their last replies.
@@ -132,7 +130,9 @@ impl Node {
         self.metrics.do_send(metrics::Stopping);
         let redirects = cluster_stays_up && self.router.sentinel.is_some();
         if redirects && enabled(Rule::RedirectionsPauseWrites) {
-            self.router.buckets.iter().for_each(|one| one.do_send(bucket::HoldWrites(HOLD_TIME)));
+            for bucket in &self.router.buckets {
+                bucket.do_send(bucket::HoldWrites(QUIESCE_TIME + REDIRECT_TIME));
+            }
             sleep(QUIESCE_TIME).await;
         }
         self.router.notify_sentinel(AvailabilityEvent::Stopping);

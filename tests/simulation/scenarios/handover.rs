@@ -113,6 +113,8 @@ fn write_that_is_abandoned_on_a_sentinel_event_does_not_run() {
         cluster.terminate(node);
         assert!(events.reply().contains("mymaster"));
         leaving.send("INCR n");
+        // A busy client needs some time to react.
+        cluster.advance(ms(200));
         drop(leaving);
         assert_eq!(staying.call("INCR other"), "1");
         cluster.wait_stopped(node);
