@@ -54,6 +54,7 @@
 //! | `executor`, `script_catalog` | The path from a client's commands to their data, and to their scripts. |
 //! | `admin`, `requester` | Commands about the node, the cluster or its users, and the client that sent them. |
 //! | [`worker`], [`submission`] | The state and queue shared by a thread's Sessions and Bucket. |
+//! | [`proxy`] | The role that runs beside an application, and hides failovers from it. |
 //! | [`archiver`] | Continuous backup to object storage. |
 //! | [`budgets`] | The node's memory budgets for large requests and replies. |
 //! | [`bucket`] | A worker thread's partitions and their raft groups. |
@@ -102,6 +103,7 @@ pub mod metrics;
 pub mod node;
 pub mod peer;
 mod presence;
+pub mod proxy;
 pub mod recovery;
 pub mod replica_manager;
 mod requester;

@@ -11,6 +11,7 @@ mod local;
 mod manual;
 mod node;
 mod protection;
+mod proxy;
 mod recover;
 mod reload;
 mod run;
@@ -39,7 +40,7 @@ struct Role {
     run: fn(&clap::ArgMatches) -> ExitCode,
 }
 
-const ROLES: [Role; 12] = [
+const ROLES: [Role; 13] = [
     Role {
         name: "local",
         about: "Run a whole cluster in this process, on loopback (the default)",
@@ -57,6 +58,12 @@ const ROLES: [Role; 12] = [
         about: "Run one node of the cluster described by cluster.yaml",
         command: node::command,
         run: node::run,
+    },
+    Role {
+        name: "proxy",
+        about: "Hide failovers from the applications on this host",
+        command: proxy::command,
+        run: proxy::run,
     },
     Role {
         name: "client",

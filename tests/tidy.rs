@@ -24,6 +24,7 @@ const CORES: &[&str] = &[
     "console",
     "lua",
     "partition",
+    "proxy",
     "pubsub",
     "scripting",
     "store",

@@ -16,10 +16,12 @@ mod parts;
 mod recorder;
 mod retry;
 mod script_batch;
+mod tags;
 mod under_locks;
 
 pub(super) use self::recorder::{Recorder, slowlog_args};
 pub(super) use self::retry::{execute_for_client, execute_on_leader, send};
+pub(super) use self::tags::RoundTag;
 pub(super) use self::under_locks::commit;
 
 use self::retry::Retry;
@@ -92,6 +94,8 @@ pub(super) struct Executor {
     pub share: Option<Share>,
     /// Whether the operations are the [parts] of one command.
     is_partial: bool,
+    /// The identity of the round's requests, if the client is a proxy.
+    pub tag: Option<Box<RoundTag>>,
 }
 
 /// The state of a round's programs.
@@ -204,6 +208,7 @@ impl Executor {
             slot,
             share: None,
             is_partial: false,
+            tag: None,
         }
     }
 
@@ -389,7 +394,13 @@ impl Executor {
         self.worker.statistics.counters.borrow_mut().transactions += 1;
         let mut allowance = self.allowance.reply_per_part(parts);
         loop {
-            let replies = commit(&mut request, (allowance, self.period()), &self.worker).await?;
+            let replies = commit(
+                &mut request,
+                (allowance, self.period()),
+                self.tag.as_deref().copied(),
+                &self.worker,
+            )
+            .await?;
             if replies.needed == 0 {
                 return Ok(replies.bytes);
             }
@@ -504,7 +515,12 @@ impl Executor {
             self.begin(begun, 0);
         }
         for lane in 0..self.batches.len() {
-            let Some((batch, replies)) = self.round.send(lane) else { continue };
+            let Some((mut batch, replies)) = self.round.send(lane) else { continue };
+            if let Some(tag) = &self.tag
+                && !self.is_partial
+            {
+                tag.tag_batch(&mut batch, &self.round.positions(lane));
+            }
             if self.programs.is_some() {
                 self.send_programs(lane, batch, replies);
             } else if let sent @ BatchState::Sent(..) = self.send(lane, batch, replies) {
@@ -549,6 +565,9 @@ impl Executor {
                 true => share,
                 false => self.allowance.reply_per_part(transactions * work.parts.len()),
             };
+            if let Some(tag) = &self.tag {
+                tag.at(self.round.transaction_position(number)).tag_work(&mut work, &txn.request);
+            }
             self.worker.hot_keys.sample_transaction(&work);
             let (sender, ended) = oneshot::channel();
             starts.push(Start { work, ended: sender, period: self.period() });

@@ -382,6 +382,9 @@ impl Handler<Formed> for MapStore {
     fn handle(&mut self, Formed(cluster_id): Formed, ctx: &mut Context<Self>) {
         (self.cluster_id, self.is_formed) = (cluster_id, true);
         self.setup.cluster_id.send_replace(cluster_id);
+        if let Some((router, id)) = self.router.as_ref().zip(cluster_id) {
+            router.cluster_id.store(id.0, std::sync::atomic::Ordering::Relaxed);
+        }
         // Only a founding node can form without a map from its peers.
         if !self.is_confirmed && maps::is_stored(&self.setup.config) {
             self.adopt(ClusterMap::clone(&self.known), ctx);

@@ -104,6 +104,8 @@ pub struct Router {
     pub failover_wait_ms: Arc<AtomicU64>,
     /// The number of writing batches whose outcome this node has learned from receipts.
     pub recovered_batches: Arc<AtomicU64>,
+    /// The id of the cluster once it has formed, and 0 before.
+    pub cluster_id: Arc<AtomicU64>,
     /// The number of times that a partition's route has moved to another leader.
     pub leader_changes: Arc<AtomicU64>,
     /// The Buckets, which are the first destinations. The Peers follow them.
@@ -217,6 +219,7 @@ impl Router {
         Arc::new(Router {
             failover_wait_ms: Arc::new((config.limits.failover_wait.as_millis() as u64).into()),
             recovered_batches: Arc::default(),
+            cluster_id: Arc::default(),
             node,
             topology,
             shared,

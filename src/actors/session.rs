@@ -33,6 +33,7 @@ mod next;
 mod node_query;
 mod notices;
 mod programs;
+mod proxied;
 mod pubsub;
 mod reply;
 mod request;
@@ -47,6 +48,7 @@ pub use self::http::{admit, run};
 use self::audit::record_pending;
 use self::input::{Input, request_limits};
 use self::next::{Barrier, Next};
+use self::proxied::Proxied;
 use self::pubsub::forget_topics;
 use self::tracking::Tracker;
 use self::transaction::forget_watched;
@@ -131,9 +133,10 @@ pub async fn serve(
         true => Box::pin(output.flush_during(session.run_sentinel())).await,
         false => output.flush_during(session.run()).await,
     };
-    if let Err(error) = served {
+    if let Err(error) = &served {
         log::debug!(target: "session", "client {id}: {error}");
     }
+    session.end_proxied(served.is_ok());
     session.release();
     let may_be_writing = place.entry.signal.is_raised()
         || session.state.redirects.must_close()
@@ -212,6 +215,8 @@ struct State {
     /// Whether the held request calls only `no-writes` scripts, so that `CLIENT PAUSE WRITE` does
     /// not apply to it.
     passes_pause: bool,
+    /// The further state of a connection from a proxy.
+    proxied: Option<Box<Proxied>>,
 }
 
 impl State {
@@ -251,6 +256,7 @@ impl Session {
                 access: RoundAccess::default(),
                 is_awake: false,
                 passes_pause: false,
+                proxied: None,
                 spelling: Spelling::default(),
                 output,
             },
@@ -321,6 +327,7 @@ impl Session {
                 if self.entry.signal.is_killed() {
                     return Ok(());
                 }
+                let gathered = self.executor.round.len();
                 // Boxed, to keep the future small for connections that do not use tracking.
                 let reads = self.output.expects_invalidations()
                     && !(self.executor.round.is_empty() && matches!(next, Next::Read))
@@ -329,6 +336,9 @@ impl Session {
                     self.keep_queued_replies();
                 }
                 self.answer_round().await?;
+                if self.state.proxied.is_some() && !self.after_proxied_round(gathered, &next)? {
+                    return Ok(());
+                }
                 // The expected writes may be those of the script that has ended the round.
                 if self.state.access.is_writing && !matches!(next, Next::Run(Barrier::Call(..))) {
                     Box::pin(self.tracker().end_writes()).await?;
@@ -354,6 +364,7 @@ impl Session {
                     Next::Read => break,
                     Next::Run(barrier) => Box::pin(self.run_barrier(barrier)).await?,
                     Next::Block(call, ms) => Box::pin(self.block(call, ms)).await?,
+                    Next::Recover(window) => Box::pin(self.recover(window)).await?,
                     Next::Defer(deferral) => Box::pin(self.await_resumption(deferral)).await?,
                     Next::Malformed(error) => {
                         self.has_unparsed_input = self.state.client.user.is_some();
@@ -365,6 +376,9 @@ impl Session {
                 }
                 if reads {
                     self.tracker().end_reads();
+                }
+                if self.state.proxied.is_some() && !self.report_progress()? {
+                    return Ok(());
                 }
             }
             if self.state.redirects.must_close() && self.is_between_requests() {

@@ -105,6 +105,8 @@ pub struct WorkerState {
     logged: RefCell<PartitionMap<bool>>,
     /// The last revision of the cluster map in which each table was closed, or 0.
     pub closed_at: RefCell<[u64; quorate_base::ids::TABLES]>,
+    /// The layout of the tables to which this thread routes.
+    pub layout: Cell<u64>,
     /// Limits the concurrent commands such as `INFO` and `CLIENT LIST`. Each collects data from all
     /// threads.
     pub node_queries: Semaphore,
@@ -165,6 +167,7 @@ impl WorkerState {
             full_tables: Cell::default(),
             logged: RefCell::new(logged_partitions(&router.map())),
             closed_at: RefCell::default(),
+            layout: Cell::new(router.map().schema.layout()),
             node_queries: Semaphore::new(NODE_QUERIES_MAX),
             clock: WorkerClock::new(wall, setup.steady()),
             routes: Routes::new(router.clone(), own),
@@ -227,6 +230,7 @@ impl WorkerState {
         }
         self.setup.slot_map.assign(&map.schema, map.closed_tables());
         self.logged.replace(logged_partitions(map));
+        self.layout.set(map.schema.layout());
         self.blocked.notify_leader_change();
         for table in map.closed_tables().iter() {
             self.closed_at.borrow_mut()[table.index()] = map.revision;
@@ -245,6 +249,12 @@ impl WorkerState {
     /// Returns whether a command that began at `begun` may be planned again after a split or merge.
     pub fn may_plan_again(&self, begun: tokio::time::Instant) -> bool {
         self.wait_limits().may_plan_again(begun.elapsed())
+    }
+
+    /// Returns whether every write to a table is logged, so that it can have a receipt.
+    pub fn has_receipts(&self, table: TableIndex) -> bool {
+        let first = self.setup.slot_map.stored(table).first();
+        self.router.map().schema.class_of(first).is_some_and(|class| class.uses_raft())
     }
 
     /// Returns whether a partition's storage class has a log.

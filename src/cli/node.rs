@@ -141,9 +141,9 @@ fn derive_entry(config: &Config, id: NodeId, host: Option<String>) -> Option<Nod
 }
 
 /// Parses `HOST:PORT`, where an IPv6 host is in brackets.
-fn host_and_port(text: &str) -> Result<(String, u16), String> {
+pub(super) fn host_and_port(text: &str) -> Result<(String, u16), String> {
     let parts = text.rsplit_once(':').and_then(|(host, port)| Some((host, port.parse().ok()?)));
-    let (host, port) = parts.ok_or("expected a host and a peer port, such as 10.0.0.1:7101")?;
+    let (host, port) = parts.ok_or("expected a host and a port, such as 10.0.0.1:7101")?;
     Ok((host.trim_start_matches('[').trim_end_matches(']').to_owned(), port))
 }
 

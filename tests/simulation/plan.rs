@@ -21,9 +21,12 @@ pub const HTTP_PORT: u16 = 7201;
 /// The time for which some runs have no faults. It exceeds the timeouts of commands.
 const QUIET_START: Duration = Duration::from_secs(12);
 
+/// The id that stands for the clients' host, on which a proxy may run.
+pub const CLIENTS: u16 = 0;
+
 /// Returns the name of a node's host.
 pub fn host(node: u16) -> String {
-    format!("node{node}")
+    if node == CLIENTS { "clients".into() } else { format!("node{node}") }
 }
 
 /// The size of a cluster. With `--resize`, this is its size at the end of the run.

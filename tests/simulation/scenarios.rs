@@ -44,6 +44,7 @@ mod operations;
 mod peers;
 mod pipeline_order;
 mod pipelines;
+mod proxy;
 mod pubsub;
 mod readiness;
 mod reboots;

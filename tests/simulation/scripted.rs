@@ -24,6 +24,7 @@
 //! | [`inspect`] | Statuses, logs, keys and leaders |
 //! | [`admin`] | The real `admin` tool |
 //! | [`client`], [`writers`] | Clients that the scenario drives, and clients that run by themselves |
+//! | [`proxy`] | The real `quorate proxy`, on the clients' host |
 //! | [`load`] | Clients that run transactions by themselves, and retries with a deadline |
 
 mod admin;
@@ -32,6 +33,7 @@ mod cluster;
 mod faults;
 mod inspect;
 mod load;
+mod proxy;
 mod writers;
 
 pub use crate::machine::{Condition, DECOMMISSIONED};

@@ -323,6 +323,32 @@ SealedPartitionsKeepOutcomes,
     OnlyLoggedTablesHaveReceipts,
     /// The absence of a receipt proves nothing if it may have expired.
     ExpiredReceiptsProveNothing,
+    /// A leader logs the replies to a proxy's writes.
+    ProxiedWritesHaveReceipts,
+    /// A proxy's write gets a receipt even if it changes nothing, unless it is alone in its window.
+    ProxiedNoOpsHaveReceipts,
+    /// A participant logs its replies with the prepare of a proxy's transaction.
+    ProxiedTransactionsHaveReceipts,
+    /// A leader rejects the requests of a window that its proxy has given up.
+    FencedWindowsAreRejected,
+    /// A write that has waited for a lock is checked against the fence again.
+    LockWaitersCheckTheFence,
+    /// A fence is not confirmed while a transaction of its session is undecided.
+    FencesWaitForIntents,
+    /// The children of a split or merge inherit the proxies' fences and receipts.
+    ChildrenInheritFences,
+    /// An expired fence raises a floor, below which all of the user's epochs are rejected.
+    ExpiredFencesRaiseTheFloor,
+    /// A proxy's receipts and fences belong to the user that has logged in.
+    ProxyReceiptsBelongToTheirUser,
+    /// A proxy sends no write while a read of the same key is unanswered.
+    WindowsEndBeforeConflictingWrites,
+    /// A proxy does not repeat a message or an administrative command that may have run.
+    EffectsWithoutReceiptsAreNotRepeated,
+    /// A proxy's `WATCH` fails after a change of node.
+    LostWatchesAbort,
+    /// Only the cluster that was sent a window can prove that its requests have not run.
+    OnlyTheSameClusterGivesProof,
     /// A snapshot contains the receipts.
     SnapshotsKeepReceipts,
     /// An origin does not release the receipts of a request that it may still query.

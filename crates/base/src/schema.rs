@@ -131,6 +131,12 @@ fn can_share(one: &(Class, TableOptions), other: &(Class, TableOptions)) -> bool
 }
 
 impl Schema {
+    /// Returns a number that changes when any table moves to another storage class.
+    pub fn layout(&self) -> u64 {
+        let ranges = self.tables.iter().map(|(range, _)| *range as u64);
+        ranges.fold(1, |hash: u64, range| (hash ^ range).wrapping_mul(0x100_0000_01b3))
+    }
+
     /// Creates the schema of a new cluster from the definitions of all tables. Tables with equal
     /// classes and placements share their partitions. The virtual ranges come last.
     pub fn new(partitions: Option<u16>, tables: &[(Class, TableOptions)]) -> Schema {

@@ -446,6 +446,22 @@ impl InFlight {
         Some((batch, std::mem::take(&mut of.received)))
     }
 
+    /// Returns the position in the command order of each operation that `queue` has in flight.
+    pub fn positions(&self, queue: usize) -> Vec<usize> {
+        let turns = self.order.iter().enumerate();
+        let own = turns.filter(|(_, turn)| usize::from(**turn & !MUTE) == queue);
+        let (all, of) = (Vec::from_iter(own.map(|(position, _)| position)), &self.queues[queue]);
+        match of.is_whole {
+            true => all,
+            false => of.sent.iter().map(|number| all[*number as usize]).collect(),
+        }
+    }
+
+    /// Returns the position in the command order of the transaction with this number.
+    pub fn transaction_position(&self, number: u32) -> usize {
+        self.transactions[number as usize] as usize
+    }
+
     /// Returns whether `queue` has a batch in flight.
     #[inline]
     pub fn is_in_flight(&self, queue: usize) -> bool {

@@ -60,7 +60,9 @@ pub mod refusal;
 pub mod retry;
 pub mod round;
 pub mod source;
+pub mod tag;
 
+use crate::tag::RequestTag;
 use quorate_base::error::Damaged;
 use quorate_base::ids::{PartitionId, TableIndex};
 use serde::ser::SerializeTuple;
@@ -108,6 +110,9 @@ pub struct Batch {
     /// The end offset of each argument in `data`.
     ends: Vec<u32>,
     ops: Vec<OpEntry>,
+    /// The identity of the requests, if they come from a proxy. It is not logged with the operations,
+    /// and copying an operation does not copy it.
+    pub tag: Option<Box<RequestTag>>,
 }
 
 /// A borrowed view of one operation in a batch.
@@ -191,7 +196,7 @@ impl Batch {
     #[inline]
     pub fn with_capacity(bytes: usize) -> Batch {
         let data = Vec::with_capacity(bytes);
-        Batch { data, ends: Vec::with_capacity(4), ops: Vec::with_capacity(2) }
+        Batch { data, ends: Vec::with_capacity(4), ops: Vec::with_capacity(2), tag: None }
     }
 
     /// Concatenates `batches` into a new batch.
@@ -201,6 +206,7 @@ impl Batch {
             data: Vec::with_capacity(sum(Batch::bytes)),
             ends: Vec::with_capacity(sum(|batch| batch.ends.len())),
             ops: Vec::with_capacity(sum(Batch::len)),
+            tag: None,
         };
         batches.flat_map(Batch::iter).for_each(|op| all.push_op(&op));
         all
@@ -240,6 +246,13 @@ impl Batch {
         self.data.clear();
         self.ends.clear();
         self.ops.clear();
+        self.tag = None;
+    }
+
+    /// Gives this batch the tag of `whole`, of which it holds the operations at `indices`.
+    #[inline]
+    pub fn inherit_tag(&mut self, whole: &Batch, indices: impl IntoIterator<Item = usize>) {
+        self.tag = whole.tag.as_ref().map(|tag| Box::new(tag.select(indices.into_iter())));
     }
 
     /// Appends an argument for the next operation to be pushed. It precedes the arguments given to
@@ -284,7 +297,7 @@ impl Batch {
     /// Returns a short description if the input is malformed, so that a decoded batch is always
     /// safe to index.
     pub fn read(data: &[u8], ends: &[u8], heads: &[u8]) -> Result<Batch, Damaged> {
-        let mut batch = Batch { data: data.to_vec(), ends: Vec::new(), ops: Vec::new() };
+        let mut batch = Batch { data: data.to_vec(), ..Batch::default() };
         read_ends(ends, batch.data.len(), &mut batch.ends)?;
         read_heads(heads, batch.ends.len(), &mut batch.ops)?;
         Ok(batch)
@@ -477,18 +490,19 @@ fn read_heads(bytes: &[u8], ends: usize, ops: &mut Vec<OpEntry>) -> Result<(), D
     Ok(())
 }
 
-/// Serialises a batch as three byte strings: the argument bytes, the end offsets and the heads.
-/// MessagePack then handles three values instead of one per number.
+/// Serialises a batch as three byte strings (the argument bytes, the end offsets and the heads) and
+/// its tag. MessagePack then handles four values instead of one per number.
 impl Serialize for Batch {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut ends = Vec::with_capacity(self.ends.len() * END_BYTES);
         self.ends.iter().for_each(|end| put_end(&mut ends, *end));
         let mut heads = Vec::with_capacity(self.ops.len() * HEAD_BYTES);
         self.ops.iter().for_each(|op| put_head(&mut heads, op.head, op.args_end));
-        let mut tuple = serializer.serialize_tuple(3)?;
+        let mut tuple = serializer.serialize_tuple(4)?;
         tuple.serialize_element(serde_bytes::Bytes::new(&self.data))?;
         tuple.serialize_element(serde_bytes::Bytes::new(&ends))?;
         tuple.serialize_element(serde_bytes::Bytes::new(&heads))?;
+        tuple.serialize_element(&self.tag)?;
         tuple.end()
     }
 }
@@ -496,9 +510,14 @@ impl Serialize for Batch {
 impl<'de> Deserialize<'de> for Batch {
     /// Rejects any input that [`Batch::op`] could not index safely.
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let (data, ends, heads): (&serde_bytes::Bytes, &serde_bytes::Bytes, &serde_bytes::Bytes) =
-            Deserialize::deserialize(deserializer)?;
+        let (data, ends, heads, tag): (
+            &serde_bytes::Bytes,
+            &serde_bytes::Bytes,
+            &serde_bytes::Bytes,
+            _,
+        ) = Deserialize::deserialize(deserializer)?;
         Batch::read(data, ends, heads)
+            .map(|batch| Batch { tag, ..batch })
             .map_err(|problem| de::Error::custom(format!("batch: {problem}")))
     }
 }

@@ -59,6 +59,8 @@ pub enum Refusal {
     /// The request was not executed, because the other nodes have given its node up since it
     /// arrived.
     Absent,
+    /// The request was not executed, because its proxy has given it up.
+    Fenced,
 }
 
 impl From<Exhausted> for Refusal {

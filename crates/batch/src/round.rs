@@ -22,6 +22,9 @@ pub fn split(batch: &Batch, place: impl Fn(&Op<'_>) -> usize) -> BTreeMap<usize,
     for op in batch.iter() {
         parts.entry(place(&op)).or_default().push_op(&op);
     }
+    for (bucket, part) in parts.iter_mut().filter(|_| batch.tag.is_some()) {
+        part.inherit_tag(batch, (0..batch.len()).filter(|at| place(&batch.op(*at)) == *bucket));
+    }
     parts
 }
 
@@ -137,6 +140,9 @@ impl<'a> Redirect<'a> {
             let (indices, part) = parts.entry(destination).or_default();
             indices.push(index);
             part.push_op(&Op { head, ..op });
+        }
+        for (indices, part) in parts.values_mut() {
+            part.inherit_tag(self.batch, indices.iter().map(|index| *index as usize));
         }
         parts
     }

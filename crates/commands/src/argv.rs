@@ -154,7 +154,7 @@ pub(super) fn integer(arg: &[u8]) -> CommandResult<i64> {
 pub(super) const NO_TABLE: CommandError = CommandError::new(&"ERR DB index is out of range");
 
 /// Parses a table number. As in Redis, a number outside the range of C's `int` has its own error.
-pub(super) fn table_index(arg: &[u8]) -> CommandResult<TableIndex> {
+pub fn table_index(arg: &[u8]) -> CommandResult<TableIndex> {
     let number = integer(arg)?;
     if i32::try_from(number).is_err() {
         return Err(

@@ -93,7 +93,7 @@ opcodes! {
     CUT = 497, READ_LOG = 498, REPLAY = 499, COUNT_KEYS = 500, FENCED_MSET = 501,
 
     // Receipts
-    QUERY_RECEIPT = 502, RELEASE_RECEIPTS = 503,
+    QUERY_RECEIPT = 502, RELEASE_RECEIPTS = 503, FENCE_WINDOW = 504,
 }
 
 /// The opcode that runs a script on a Bucket.

@@ -557,7 +557,7 @@ pub enum TableScope {
 }
 
 /// The rule for merging the replies of a split command into one.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub enum Merge {
     /// Concatenates one-element arrays in key order, as for `MGET`.
     Array,
@@ -647,6 +647,19 @@ impl Spec {
             }
             _ => self.is_exec() || self.has(REACHES_DATA),
         }
+    }
+
+    /// Returns whether a command on keys may write a table other than the selected one.
+    pub fn writes_other_tables(&self) -> bool {
+        self.data().is_some() && self.has(WRITE) && self.reaches_other_tables()
+    }
+
+    /// Returns whether [`Spec::keys`] gives all keys that the command accesses.
+    pub fn has_fixed_keys(&self) -> bool {
+        self.keys.first > 0
+            && !self.has(MOVABLE_KEYS)
+            && self.unnamed_keys.is_none()
+            && self.scope() == Scope::Keys
     }
 
     /// Returns the tables of a keyless command that goes to all their partitions.

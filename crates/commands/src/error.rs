@@ -189,6 +189,9 @@ Refusal::Loading => "LOADING the standby is loading from the archive".into(),
         Refusal::Absent => {
             "TRYAGAIN this node was out of contact: the command was not executed".into()
         }
+        Refusal::Fenced => {
+            "CLUSTERDOWN the proxy has left this node: the command was not executed".into()
+        }
         Refusal::Stopping => "CLUSTERDOWN the node is stopping".into(),
     }
 }

@@ -70,7 +70,7 @@ impl RoutingContext<'_> {
 
 /// The location of each piece of a split command's reply, in key order, and the rule for merging
 /// the pieces.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct ReplyLayout {
     pub(super) merge: Merge,
     pub(super) pieces: Vec<ReplyPiece>,
@@ -78,7 +78,7 @@ pub struct ReplyLayout {
 
 /// The location of one operation's reply: the index of the transaction part, and the operation's
 /// index within it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub(super) struct ReplyPiece {
     pub(super) part: u32,
     pub(super) op: u32,

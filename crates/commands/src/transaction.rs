@@ -41,6 +41,8 @@ pub struct WatchedKeys {
     /// The revision of the cluster map when the first key was watched.
     revision: u64,
     pending: Option<Box<PendingWatch>>,
+    /// Whether the client has watched keys through another node, whose versions are lost.
+    pub is_lost: bool,
 }
 
 /// A `WATCH` whose versions have been requested.
@@ -62,7 +64,7 @@ impl WatchedKeys {
 
     /// Returns whether no key is watched, or about to be.
     pub fn is_empty(&self) -> bool {
-        self.keys.is_empty() && !self.is_pending()
+        self.keys.is_empty() && !self.is_pending() && !self.is_lost
     }
 
     /// Returns the number of watched keys.
@@ -172,7 +174,7 @@ impl WatchedKeys {
     /// Clears the watched keys, and returns the batches that release the watches in their
     /// partitions.
     pub fn clear(&mut self, hasher: KeyHasher) -> Vec<(PartitionId, Batch)> {
-        self.bytes = 0;
+        (self.bytes, self.is_lost) = (0, false);
         let mut leaves: BTreeMap<(PartitionId, TableIndex), Vec<u8>> = BTreeMap::new();
         for ((table, key), (partition, version)) in std::mem::take(&mut self.keys) {
             let leaves = leaves.entry((partition, table)).or_default();

@@ -261,8 +261,10 @@ impl<M: StateMachine> Bucket<M> {
             counts.misses += tables.counts.misses;
             counts.conflicts += tables.eventual().map_or(0, |copy| copy.conflicts);
         }
-        counts.receipt_bytes =
-            self.partitions().map(|one| one.replica().receipts.bytes() as u64).sum();
+        counts.receipt_bytes = self
+            .partitions()
+            .map(|one| (one.replica().receipts.bytes() + one.replica().proxied.bytes()) as u64)
+            .sum();
         counts.replay_faults = self.partitions().map(|one| one.replica().faults()).sum();
         counts
     }
@@ -574,6 +576,7 @@ impl<M: StateMachine> Bucket<M> {
         self.expire_pauses(now);
         for partition in self.partitions.active_mut() {
             partition.tick(now, &self.liveness, &mut out.effects);
+            partition.expire_proxy_receipts(now);
             if partition.is_led_here() && !partition.replica().tables().observers.waiters.is_empty()
             {
                 partition.call_roll(now, &self.liveness, &mut out.roll_calls);

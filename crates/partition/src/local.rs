@@ -31,6 +31,7 @@
 mod kind;
 mod leader_only;
 mod metering;
+mod proxied;
 
 pub(crate) use self::kind::Kind;
 pub(crate) use self::metering::TentativeWrite;
@@ -377,6 +378,9 @@ impl<M: StateMachine> LocalReplica<M> {
         pipeline.log_transaction(&prepare, timestamp);
         if txn.node != self.node && !replies.is_empty() && enabled(Rule::CommitsHaveReceipts) {
             pipeline.log_receipt(txn.into(), |out| out.extend(receipt_of(&replies)));
+        }
+        if prepare.part.batch.tag.is_some() {
+            self.log_sole_receipts(&prepare, &replies, timestamp);
         }
         self.hold_events(first_event);
         self.kind.logged().hold(Completion::Executed(txn, Box::new(replies)));

@@ -1,5 +1,6 @@
 //! A partition on one node: the composition of its parts, and the routing of requests to them.
 
+mod proxied;
 mod ready;
 mod temporary_log;
 

@@ -15,11 +15,12 @@
 //! partition is idle, before a leadership transfer, and if keyspace events wait for them.
 
 use crate::op::{OpOutcome, OpWaiter, Parked};
-use crate::record::{EntryWriter, OutcomeMarker};
+use crate::record::{EntryWriter, OutcomeMarker, ProxyRecord};
 use crate::replica::Mutation;
 use quorate_base::ids::{Millis, Now, PartitionId, TxnId};
 use quorate_base::rules::{Rule, enabled, limit};
 use quorate_batch::receipt::{ReceiptRelease, RequestId};
+use quorate_batch::tag::WindowTag;
 use quorate_batch::{Op, Replies};
 use quorate_cluster::comparison::Comparison;
 use quorate_consensus::{Group, Output, Position, ReadIndexTicket, ReplicaId};
@@ -58,6 +59,8 @@ pub(crate) enum Completion {
     Reply(OpWaiter),
     /// Answers a query for a request's receipt.
     Receipt(OpWaiter, Box<RequestId>),
+    /// Returns the receipts of a proxy's window, whose fence was applied earlier.
+    Fenced(OpWaiter, Box<WindowTag>),
     /// Sends the replies of a single-partition transaction that the leader has executed.
     Executed(TxnId, Box<Replies>),
     /// Sends the vote on a prepared transaction part.
@@ -99,7 +102,9 @@ impl Completion {
     pub(crate) fn waiters(&self) -> impl Iterator<Item = OpWaiter> {
         let run = match *self {
             Completion::Release(first, count) => Some((first, count)),
-            Completion::Reply(waiter) | Completion::Receipt(waiter, _) => Some((waiter, 1)),
+            Completion::Reply(waiter)
+            | Completion::Receipt(waiter, _)
+            | Completion::Fenced(waiter, _) => Some((waiter, 1)),
             _ => None,
         };
         run.into_iter().flat_map(|(first, count)| {
@@ -334,6 +339,18 @@ impl ProposalPipeline {
         put_replies: impl FnOnce(&mut Vec<u8>),
     ) {
         self.writer.receipt(request, put_replies);
+    }
+
+    /// Adds a change of the proxies' receipts or fences to the open entry.
+    pub(crate) fn log_proxy_record(&mut self, record: ProxyRecord<'_>, timestamp: Millis) {
+        self.writer.set_time(timestamp);
+        self.writer.proxy(record);
+    }
+
+    /// Opens an entry, for which all further operations of a batch then wait.
+    pub(crate) fn hold_batch(&mut self, parked: Parked, timestamp: Millis) {
+        self.writer.set_time(timestamp);
+        self.batch = Some(parked);
     }
 
     /// Adds the removal of receipts to the open entry.

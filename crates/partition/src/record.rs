@@ -30,6 +30,7 @@ use bytes::Bytes;
 use quorate_base::ids::{Incarnation, Millis, NodeId, PartitionId, ReplicaId, TableIndex, TxnId};
 use quorate_batch::encoded_ops::{EncodedOps, OPS_HEADER_BYTES};
 use quorate_batch::receipt::{ReceiptRelease, RequestId};
+use quorate_batch::tag::WindowTag;
 use quorate_batch::{END_BYTES, HEAD_BYTES, Op, put_end, put_head};
 use quorate_cluster::comparison::Comparison;
 use quorate_consensus::Arena;
@@ -77,6 +78,59 @@ impl OutcomeMarkers<'_> {
     }
 }
 
+/// A change of a replica's [`ProxyReceipts`](crate::replica::ProxyReceipts).
+#[derive(Clone, Copy, Debug)]
+pub enum ProxyRecord<'a> {
+    /// An encoded list of receipts, for the writes of the same entry.
+    Receipts(WindowTag, &'a [u8]),
+    /// Such a list for the preceding prepare. It counts only if that transaction commits.
+    Prepared(TxnId, WindowTag, &'a [u8]),
+    /// The end of a window.
+    Fence(WindowTag),
+    /// The removal of expired entries.
+    Expiry,
+}
+
+impl ProxyRecord<'_> {
+    /// Appends the number of the variant, and then its fields.
+    fn encode(&self, out: &mut Vec<u8>) {
+        let (window, list) = match *self {
+            ProxyRecord::Expiry => return out.push(0),
+            ProxyRecord::Fence(window) => {
+                out.push(1);
+                (window, &[][..])
+            }
+            ProxyRecord::Receipts(window, list) => {
+                out.push(2);
+                (window, list)
+            }
+            ProxyRecord::Prepared(txn, window, list) => {
+                out.push(3);
+                put_txn(out, txn);
+                (window, list)
+            }
+        };
+        window.encode(out);
+        out.extend_from_slice(list);
+    }
+
+    fn decode(content: &[u8]) -> Option<ProxyRecord<'_>> {
+        Some(match content.split_first()? {
+            (0, []) => ProxyRecord::Expiry,
+            (1, rest) => ProxyRecord::Fence(WindowTag::decode(rest)?.0),
+            (2, rest) => {
+                WindowTag::decode(rest).map(|(window, list)| ProxyRecord::Receipts(window, list))?
+            }
+            (3, rest) => {
+                let (txn, rest) = read_txn(rest)?;
+                let (window, list) = WindowTag::decode(rest)?;
+                ProxyRecord::Prepared(txn, window, list)
+            }
+            _ => return None,
+        })
+    }
+}
+
 /// The type tag of a section.
 #[derive(Clone, Copy)]
 enum SectionKind {
@@ -98,6 +152,7 @@ enum SectionKind {
     DiscardStaged = 17,
     Receipt = 18,
     Release = 19,
+    Proxy = 20,
 }
 
 /// A builder that collects mutations for the next entry. It is reusable: [`EntryWriter::take`]
@@ -283,6 +338,11 @@ impl EntryWriter {
         self.section(SectionKind::Release, |out| release.encode(out));
     }
 
+    /// Appends a change of the proxies' receipts or fences.
+    pub fn proxy(&mut self, record: ProxyRecord<'_>) {
+        self.section(SectionKind::Proxy, |out| record.encode(out));
+    }
+
     /// Requires the open entry to be synced before it is acknowledged.
     pub fn sync(&mut self) {
         self.synced = true;
@@ -421,6 +481,8 @@ pub enum Section<'a> {
     Receipt(RequestId, &'a [u8]),
     /// The removal of receipts.
     Release(Box<ReceiptRelease>),
+    /// A change of the proxies' receipts or fences.
+    Proxy(Box<ProxyRecord<'a>>),
 }
 
 impl<'a> Entry<'a> {
@@ -509,6 +571,9 @@ impl<'a> Entry<'a> {
                 .map(|(request, replies)| Section::Receipt(request, replies)),
             kind if kind == SectionKind::Release as u8 => {
                 ReceiptRelease::decode(content).map(|release| Section::Release(Box::new(release)))
+            }
+            kind if kind == SectionKind::Proxy as u8 => {
+                ProxyRecord::decode(content).map(|record| Section::Proxy(Box::new(record)))
             }
             kind => return Err(damaged(&format!("unknown section kind {kind}"))),
         };

@@ -38,6 +38,7 @@ mod intents;
 mod locked;
 mod outcomes;
 mod prepares;
+mod proxy_receipts;
 mod receipts;
 mod staged;
 mod state;
@@ -48,6 +49,7 @@ pub use self::inheritance::Inheritance;
 pub use self::intents::Intent;
 pub(crate) use self::outcomes::Outcome;
 pub use self::outcomes::Outcomes;
+pub use self::proxy_receipts::ProxyReceipts;
 pub use self::receipts::Receipts;
 pub use self::staged::StagedWrites;
 pub(crate) use self::state::{MAGIC, SnapshotHead, VERSION};
@@ -55,7 +57,7 @@ pub use self::txn_table::TxnTable;
 
 use self::engine::PREFETCHED_OPS;
 use crate::prefetch::prefetch_further_keys;
-use crate::record::{Entry, Section};
+use crate::record::{Entry, ProxyRecord, Section};
 use bytes::Bytes;
 use quorate_base::ids::{
     Incarnation, Millis, NodeId, PartitionId, ReplicaId, TABLES, TableIndex, TxnId,
@@ -195,6 +197,8 @@ pub struct Replica<M> {
     pub staged: StagedWrites,
     /// The replies that other nodes may query after a failure.
     pub receipts: Receipts,
+    /// The replies that proxies may query after a failure, and the fences of their earlier attempts.
+    pub proxied: ProxyReceipts,
     /// The state of the comparison with the other replicas, as the leader has logged it.
     pub comparison: Box<Comparison>,
     /// The number of comparison rounds that had begun in the snapshot that was loaded, if any.
@@ -224,6 +228,7 @@ impl<M: StateMachine> Replica<M> {
             txns: TxnTable::new(hasher),
             staged: StagedWrites::default(),
             receipts: Receipts::default(),
+            proxied: ProxyReceipts::default(),
             comparison: Box::default(),
             loaded_in_round: None,
             timestamp: Millis(0),
@@ -423,6 +428,10 @@ impl<M: StateMachine> Replica<M> {
                     self.receipts.release(&release);
                     continue;
                 }
+                Section::Proxy(record) => {
+                    self.apply_proxy_record(*record);
+                    continue;
+                }
                 Section::ApplyStaged => Mutation::ApplyStaged,
                 Section::DiscardStaged => Mutation::DiscardStaged,
                 Section::Decide(txn, decision) => Mutation::Decide(txn, decision),
@@ -431,6 +440,21 @@ impl<M: StateMachine> Replica<M> {
                 Section::Began(node, incarnation) => Mutation::Began(node, incarnation),
             };
             answers.applied.push(self.apply(mutation, timestamp, &mut Vec::new()));
+        }
+    }
+
+    fn apply_proxy_record(&mut self, record: ProxyRecord<'_>) {
+        match record {
+            ProxyRecord::Receipts(window, list) => {
+                self.proxied.insert(&window, list, self.timestamp)
+            }
+            ProxyRecord::Prepared(txn, window, list) if self.txns.intents().contains_key(&txn) => {
+                self.proxied.prepare(txn, window, list)
+            }
+            // The prepare before it was refused.
+            ProxyRecord::Prepared(..) => {}
+            ProxyRecord::Fence(window) => self.proxied.fence(&window, self.timestamp),
+            ProxyRecord::Expiry => self.proxied.expire(self.timestamp),
         }
     }
 

@@ -223,6 +223,7 @@ impl<M: StateMachine> Restorer<M> {
             BlockKind::Watermark => self.on_state(|replica| replica.restore_progress(content)),
             BlockKind::Staged => self.on_state(|replica| replica.restore_chunk(content)),
             BlockKind::Receipts => self.on_state(|replica| replica.receipts.restore(content)),
+            BlockKind::ProxyReceipts => self.on_state(|replica| replica.proxied.restore(content)),
             BlockKind::FinishedTxns => {
                 self.on_state(|replica| replica.txns.restore_finished(content))
             }

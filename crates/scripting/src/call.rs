@@ -356,9 +356,14 @@ pub(super) const EXECUTED: u8 = 4;
 pub(super) const WATCH_FAILED: u8 = 5;
 pub(super) const NEEDS_TIME: u8 = 6;
 
+/// Returns whether an answer only reports that its program must run in another way.
+pub fn is_declining(answer: &[u8]) -> bool {
+    matches!(answer, [NEEDS_LOCKS | NEEDS_TEXT | NEEDS_TIME])
+}
+
 /// Splits the answer to a call into its reply and its encoded [`Notices`].
 #[inline]
-pub(super) fn split_answer(answer: &[u8]) -> (&[u8], &[u8]) {
+pub fn split_answer(answer: &[u8]) -> (&[u8], &[u8]) {
     let [HAS_NOTICES, rest @ ..] = answer else { return (answer, b"") };
     let (notices, reply) =
         split_length_prefixed(rest).unwrap_or((b"", b"-ERR malformed script result\r\n"));

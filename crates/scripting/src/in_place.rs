@@ -53,12 +53,13 @@ impl Evaluator {
                     false => break,
                 }
             }
-            if is_transaction(&op) && !site.leads(op.head.partition) {
+            let is_proxied = batch.tag.as_ref().is_some_and(|tag| tag.number(index).is_some());
+            if (is_transaction(&op) || is_proxied) && !site.leads(op.head.partition) {
                 replies.not_leader.push(index as u32);
                 replies.end();
                 continue;
             }
-            if !site.begin(op.head.partition, &replies) {
+            if !site.begin(op.head.partition, &replies, is_proxied) {
                 break;
             }
             // The sender fetches the large reply of a read only once it has room for it.

@@ -347,6 +347,16 @@ impl Job {
         JobStep::Commit(std::mem::take(&mut self.done.writes))
     }
 
+    /// Returns whether the calls are those of one `MULTI`.
+    pub fn is_atomic(&self) -> bool {
+        self.mode.is_atomic
+    }
+
+    /// Returns the answers of the calls that are done.
+    pub fn answers(&self) -> &Replies {
+        &self.done.answers
+    }
+
     /// Returns the commands of the calls that are done.
     pub fn commands(&self) -> &CommandTally {
         &self.done.commands

@@ -48,6 +48,8 @@ pub struct ProgramRoutes<'a> {
     pub own_lane: u16,
     /// The lane that leads to no Bucket. Its programs run under locks.
     pub locks_lane: u16,
+    /// Whether every script needs a receipt in a partition of its table, even one without keys.
+    pub needs_receipts: bool,
 }
 
 /// The place where a program runs.
@@ -68,7 +70,8 @@ impl ProgramRoutes<'_> {
             PartitionRoute { lane, is_logged: false, is_here: true } => Site::Bucket(lane),
             _ => Site::Leader(id),
         });
-        let site = sites.next().unwrap_or(Site::Bucket(self.own_lane));
+        let keyless = if self.needs_receipts { Site::Locks } else { Site::Bucket(self.own_lane) };
+        let site = sites.next().unwrap_or(keyless);
         // Do not depend on a leader because of predicted keys alone: only the path with locks can
         // retry without the prediction.
         let is_known =

@@ -255,6 +255,7 @@ pub fn with_sources(batch: &Batch, sources: &Sources) -> Batch {
             push_call(&op, &mut copy);
         }
     }
+    copy.tag.clone_from(&batch.tag);
     copy
 }
 

@@ -255,6 +255,17 @@ pub fn write_merged(layouts: &ReplyLayouts, replies: &[Replies], out: &mut Vec<u
     }
 }
 
+/// Returns the encoded notices in the answer of a script call or of a transaction.
+pub fn notices_of(answer: &[u8]) -> Vec<u8> {
+    let [EXECUTED, answers @ ..] = answer else { return split_answer(answer).1.to_vec() };
+    let (mut rest, mut notices) = (answers, Vec::new());
+    while let Some((answer, behind)) = split_length_prefixed(rest) {
+        notices.extend_from_slice(split_answer(answer).1);
+        rest = behind;
+    }
+    notices
+}
+
 /// Appends the answer of a transaction that has not run, because a watched key has changed.
 pub fn write_watch_failed(out: &mut Vec<u8>) {
     out.push(WATCH_FAILED);

@@ -101,6 +101,8 @@ pub enum BlockKind {
     Staged = 9,
     /// The receipts of one origin.
     Receipts = 10,
+    /// A receipt or a fence of a proxy.
+    ProxyReceipts = 11,
 }
 
 impl BlockKind {
@@ -117,6 +119,7 @@ impl BlockKind {
             BlockKind::Watermark,
             BlockKind::Staged,
             BlockKind::Receipts,
+            BlockKind::ProxyReceipts,
         ];
         kinds.into_iter().find(|kind| *kind as u8 == byte)
     }

@@ -183,6 +183,12 @@ impl Login {
         Ok(Endpoint { addresses, table: url.database, login })
     }
 
+    /// Returns the addresses in the URL, and a dialler with the options completed from that URL.
+    pub fn addresses_and_dialler(&self) -> Result<(Vec<(String, u16)>, Dialler), String> {
+        let Endpoint { addresses, login, .. } = self.endpoint(None, None)?;
+        Ok((addresses, login.dialler()?))
+    }
+
     /// Returns the first default port that is open, and skips a Redis server that reveals itself.
     /// The probe sends no password. If no port is open, the caller's attempt reports that.
     fn probe(&self, host: &str) -> Result<u16, String> {

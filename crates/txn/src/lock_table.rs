@@ -79,6 +79,11 @@ impl LockTable {
         self.locks.is_empty()
     }
 
+    /// Returns whether a lock on the whole partition is held.
+    pub fn is_whole_held(&self) -> bool {
+        self.whole_held > 0
+    }
+
     /// Returns whether a lock on the whole partition is held or requested.
     pub fn is_whole_claimed(&self) -> bool {
         self.whole_waiting > 0 || self.whole_held > 0

@@ -12,6 +12,7 @@
 use super::prepared_part::{self, PreparedPart};
 use crate::protocol::{LockRequest, Prepare, TxnPart, Watched};
 use quorate_base::ids::{TableIndex, Term};
+use quorate_batch::tag;
 use serde::{Deserializer, Serializer, de};
 use std::fmt;
 
@@ -36,6 +37,9 @@ pub(crate) fn serialize<S: Serializer>(
         out.extend_from_slice(&(key.len() as u32).to_le_bytes());
         out.extend_from_slice(key);
     }
+    let tag = part.batch.tag.as_ref().map(tag::encode).unwrap_or_default();
+    out.extend_from_slice(&(tag.len() as u32).to_le_bytes());
+    out.extend_from_slice(&tag);
     prepared_part::put(&mut out, prepare, &part.batch, &part.locks);
     serializer.serialize_bytes(&out)
 }
@@ -81,10 +85,15 @@ fn read(bytes: &[u8]) -> Option<Prepare> {
         });
         rest = behind;
     }
+    let (len, rest) = rest.split_first_chunk()?;
+    let (tag, rest) = rest.split_at_checked(u32::from_le_bytes(*len) as usize)?;
     let prepared = PreparedPart::read(rest, bytes.len() - rest.len())?;
     let head = prepared.head;
     part.locks = prepared.locks.iter().map(LockRequest::from).collect();
     part.batch = prepared.ops.to_batch().ok()?;
+    if !tag.is_empty() {
+        part.batch.tag = Some(tag::decode(tag)?);
+    }
     Some(Prepare {
         txn: head.txn,
         age: head.age,

@@ -274,7 +274,8 @@ impl Source<'_> {
         let steps = Vec::from_iter(names.iter().map(|_| Step::Call));
         let transaction = Transaction { calls, watched: watched.watched().collect() };
         let request = &mut KeyedRequest::Transaction(transaction, Vec::new());
-        let answer = commit(request, (0, self.period), self.worker).await.or(Err(STOPPING))?.bytes;
+        let answer =
+            commit(request, (0, self.period), None, self.worker).await.or(Err(STOPPING))?.bytes;
         let mut out = Vec::new();
         write_reply(&steps, &answer, &mut Vec::new(), &mut out);
         match parse_reply(&out) {

@@ -52,10 +52,12 @@ impl Executor {
     pub(crate) async fn attempt(
         &mut self,
         partition: PartitionId,
-        batch: Batch,
+        mut batch: Batch,
         limit: ReplyLimit,
         budget: &mut RetryBudget,
     ) -> io::Result<Replies> {
+        // The further operations only leave queues.
+        self.tag.iter().for_each(|tag| tag.tag_batch(&mut batch, &[0]));
         self.is_partial = true;
         let replies = self.execute(partition, batch, limit, budget).await;
         self.is_partial = false;

@@ -10,6 +10,7 @@
 //! A program that its leader has declined runs [under locks](super::under_locks), and the later
 //! operations of its batch wait for it in the same way.
 
+use super::tags::RoundTag;
 use super::under_locks::{Caller, commit};
 use crate::actors::messages::execute::{Outcome, stopping};
 use crate::actors::worker::WorkerState;
@@ -183,6 +184,7 @@ impl Retry {
             let (count, mut programs) =
                 ((first..batch.len()).take_while(is_waiting_script).count(), Batch::new());
             (first..first + count.max(1)).for_each(|index| programs.push_op(&batch.op(index)));
+            programs.inherit_tag(batch, first..first + count.max(1));
             let home = needs_time(redirect.last_result(first)).then_some(op.head.partition);
             return caller.run(programs, home, (self.allowance, self.period), &self.worker).await;
         }
@@ -192,6 +194,12 @@ impl Retry {
             replies.end();
             return Ok(replies);
         };
-        commit(&mut command, (self.allowance, self.period), &self.worker).await
+        commit(
+            &mut command,
+            (self.allowance, self.period),
+            RoundTag::of(batch, first),
+            &self.worker,
+        )
+        .await
     }
 }

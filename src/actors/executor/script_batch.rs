@@ -11,7 +11,9 @@ use quorate_base::ids::{PartitionId, TableIndex, TxnId};
 use quorate_batch::Replies;
 use quorate_batch::refusal::Refusal;
 use quorate_batch::retry::{RetryBudget, WaitLimits};
+use quorate_batch::tag::RequestTag;
 use quorate_cluster::presence::Period;
+use quorate_proxy::recovery::{receipt_keeper, tag_answers};
 use quorate_scripting::attempts::Unanswered;
 use quorate_scripting::batching::{
     CallGroup, GroupSplit, QueuedCall, ReadyBatch, TxnBatchId, split,
@@ -52,6 +54,8 @@ pub(super) struct Terms<'a> {
     pub may_return: bool,
     pub queue: &'a PermitQueue,
     pub period: Period,
+    /// The numbers of the calls, or of their `MULTI`, if they come from a proxy.
+    pub tag: Option<&'a RequestTag>,
 }
 
 /// Runs a client's calls, batched with other clients' calls that need the same keys.
@@ -95,7 +99,7 @@ async fn serve(worker: &Rc<WorkerState>, mut group: CallGroup<ScriptClient>) {
     // A refused group is split, so that only the calls from before an absence fail.
     let period = group.clients.iter().map(|one| one.client.period).min().unwrap_or_default();
     let (waits_together, queue) = (group.waits_together, &*first.client.queue);
-    let terms = Terms { waits_together, may_return: true, queue, period };
+    let terms = Terms { waits_together, may_return: true, queue, period, tag: None };
     let result = run(worker, calls, None, terms, &mut budget).await;
     group.clients.iter_mut().for_each(|one| one.client.budget = budget);
     let (answered, retried) = match &result {
@@ -148,6 +152,7 @@ pub(super) async fn run(
         let has_predictions = predictions.borrow().expects_more(&calls);
         let mut parts = predictions.borrow().initial_locks(&calls, &place);
         Job::watch(&calls, watched.clone().unwrap_or_default(), &mut parts);
+        let keeper = terms.tag.map(|_| receipt_keeper(&calls, &mut parts, &place));
         let job = Job::new(calls.clone(), mode, &worker.scripts.evaluator.borrow());
         let (sender, events) = mpsc::unbounded_channel();
         let limits = match job.fails_fast() {
@@ -159,6 +164,7 @@ pub(super) async fn run(
             worker,
             terms,
             home: None,
+            keeper,
             job,
             limits,
             event_sender: Some(sender),
@@ -190,6 +196,8 @@ struct BatchDriver<'a> {
     terms: Terms<'a>,
     /// The partition in which the job should run instead, once it is being aborted for that reason.
     home: Option<PartitionId>,
+    /// The partition that logs the receipts of a proxy's calls.
+    keeper: Option<PartitionId>,
     job: Job,
     limits: WaitLimits,
     /// The event sender, which is passed to the Coordinator with the first lock request. A job
@@ -215,7 +223,11 @@ impl BatchDriver<'_> {
                 JobStep::Abort(refusal) if self.attempt.is_none() => {
                     return Err(TxnResult::Refused(refusal));
                 }
-                JobStep::Commit(writes) => {
+                JobStep::Commit(mut writes) => {
+                    if let Some((tag, keeper)) = self.terms.tag.zip(self.keeper) {
+                        writes.entry(keeper).or_default().tag =
+                            Some(tag_answers(tag, &self.job).into());
+                    }
                     let commit = self.job.seal(writes, (self.worker.setup.clock)().mono);
                     self.request_step(commit).await
                 }

@@ -3,6 +3,7 @@
 //! [`quorate_scripting::attempts`] makes the decisions.
 
 use super::script_batch::{self, Terms};
+use super::tags::RoundTag;
 use crate::actors::long_scripts::QUEUE_GRACE;
 use crate::actors::messages::coordinator::{Begin, Start};
 use crate::actors::messages::execute::stopping;
@@ -39,12 +40,13 @@ use tokio::time::{Instant, timeout};
 pub(crate) async fn commit(
     request: &mut KeyedRequest,
     (allowance, period): (u32, Period),
+    tag: Option<RoundTag>,
     worker: &WorkerState,
 ) -> io::Result<Replies> {
     let place = worker.setup.routing_context(TableIndex::default(), false);
     let (mut step, begun) = (request.plan(&place), Instant::now());
     loop {
-        let work = match step {
+        let mut work = match step {
             KeyedStep::Submit(work) => TxnRequest { allowance, ..work },
             KeyedStep::Resubmit(_, needed) => return Ok(Replies { needed, ..Replies::default() }),
             KeyedStep::Answered(bytes) => {
@@ -53,6 +55,7 @@ pub(crate) async fn commit(
                 return Ok(replies);
             }
         };
+        tag.into_iter().for_each(|tag| tag.tag_work(&mut work, request));
         worker.hot_keys.sample_transaction(&work);
         let (ended, result) = oneshot::channel();
         worker.router.coordinator.do_send(Begin(vec![Start { work, ended, period }]));
@@ -94,8 +97,9 @@ impl Caller {
         let first = programs.op(0);
         if transaction::names_keys(&first) {
             let mut request = KeyedRequest::Transaction(self.decode(&first), Vec::new());
+            let tag = RoundTag::of(&programs, 0);
             drop(programs);
-            return commit(&mut request, (allowance, period), worker).await;
+            return commit(&mut request, (allowance, period), tag, worker).await;
         }
         let scripts = (!is_transaction(&first)).then_some(programs.len());
         let (mut attempts, mut begun) = (Attempts::new(scripts, home), Instant::now());
@@ -104,7 +108,7 @@ impl Caller {
             let attempt = attempts.next(&mut self.setbacks.borrow_mut(), declares);
             let result = match attempt {
                 NextAttempt::Long(home) => {
-                    let replies = self.run_long(&first, home, period, worker).await?;
+                    let replies = self.run_long(&programs, home, period, worker).await?;
                     if !attempts.on_long(LongOutcome::of(&replies)) {
                         return Ok(replies);
                     }
@@ -137,14 +141,15 @@ impl Caller {
         transaction
     }
 
-    /// Runs a long program at the leader of `home`, and returns the leader's replies.
+    /// Runs the first program as a long one at the leader of `home`, and returns the leader's replies.
     async fn run_long(
         &self,
-        program: &Op<'_>,
+        programs: &Batch,
         home: PartitionId,
         period: Period,
         worker: &WorkerState,
     ) -> io::Result<Replies> {
+        let program = &programs.op(0);
         let (queue, mut spent) = (self.client.login.permit_queue(), Duration::ZERO);
         // The leader does not report the tables that a script has selected.
         let is_stored = |table: &TableIndex| {
@@ -161,7 +166,8 @@ impl Caller {
                 replies.end();
                 return Ok(replies);
             };
-            let batch = long::request(program, &self.sources, home, permit.time_max);
+            let mut batch = long::request(program, &self.sources, home, permit.time_max);
+            batch.inherit_tag(programs, [0]);
             let lane = worker.router.route(home);
             let outcome = worker.router.execute_for(period, lane, batch, Replies::default());
             let (_, replies) = outcome.await.map_err(|_| stopping())?;
@@ -181,7 +187,9 @@ impl Caller {
         worker: &Rc<WorkerState>,
     ) -> ScriptTxnResult {
         let (queue, mut budget) = (self.client.login.permit_queue(), self.budget);
-        let terms = Terms { waits_together: true, may_return, queue: &queue, period };
+        let tag =
+            programs.tag.as_deref().filter(|tag| (0..count).any(|at| tag.number(at).is_some()));
+        let terms = Terms { waits_together: true, may_return, queue: &queue, period, tag };
         if is_transaction(&programs.op(0)) {
             let Transaction { calls, watched } = self.decode(&programs.op(0));
             let results =
@@ -194,7 +202,7 @@ impl Caller {
         let mut calls = Batch::new();
         programs.iter().take(count).for_each(|call| calls.push_op(&call));
         let calls = CallList::of(calls, &self.sources);
-        match may_return {
+        match may_return && tag.is_none() {
             true => script_batch::join(worker, calls, budget, queue, period).await,
             false => script_batch::run(worker, calls, None, terms, &mut budget).await,
         }

@@ -30,6 +30,7 @@ pub(super) fn record_pending(
         return Vec::new();
     }
     let user = pending.user.take();
-    let sender = (user.as_deref().unwrap_or(state.client.user_name()), &*state.client.address);
-    worker.audit.record(&worker.logins.users(), sender, pending.outcomes(reply))
+    let user = user.as_deref().unwrap_or(state.client.user_name());
+    let address = state.client.audit_address();
+    worker.audit.record(&worker.logins.users(), (user, &address), pending.outcomes(reply))
 }

@@ -206,6 +206,11 @@ impl Session {
             return Ok(());
         }
         let mut reply = Reply::new(out, self.state.client.resp3);
+        if let Some(answer) = self.state.proxied.as_ref().and_then(|own| own.link.replay_step(spec))
+        {
+            reply.raw(answer);
+            return Ok(());
+        }
         match plan::plan(spec, argv, &place(&self.state.client, &worker)) {
             Plan::PubSub(PubSubCall::Subscribe(TopicKind::Shard)) => {
                 reply.error("ERR SSUBSCRIBE isn't allowed for a DENY BLOCKING client");

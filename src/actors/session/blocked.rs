@@ -27,6 +27,7 @@ use quorate_commands::blocked::{BlockedCall, Pop, is_nil};
 use quorate_commands::pop_run::{PopRun, final_replies};
 use quorate_commands::reply::Reply;
 use quorate_commands::spec::{self, Spec, WRITE};
+use quorate_proxy::recovery::{MergeRule, tag_transaction};
 use quorate_scripting::attempts::write_result;
 use quorate_transport::stream::HALF_CLOSE_GRACE;
 use quorate_txn::protocol::{TxnRequest, TxnResult};
@@ -109,7 +110,10 @@ impl Hangup {
 
 impl Session {
     /// Serves a blocking command with a timeout of `ms` milliseconds, or no timeout if 0.
-    pub(super) async fn block(&mut self, call: BlockedCall, ms: u64) -> io::Result<()> {
+    pub(super) async fn block(&mut self, call: BlockedCall, mut ms: u64) -> io::Result<()> {
+        if let Some(proxied) = self.state.proxied.as_ref().filter(|_| ms > 0) {
+            ms = ms.saturating_sub(proxied.link.window().waited_ms).max(1);
+        }
         if !self.input.is_empty() && self.pop_without_waiting(&call).await? {
             self.entry.login.ongoing.take();
             return self.write_out().await;
@@ -256,11 +260,13 @@ impl BlockedClient<'_> {
     /// Waits for an event, and passes it to the core. Returns the reply if it ends the command.
     async fn sleep(&mut self) -> io::Result<Option<Vec<u8>>> {
         let due = self.wait.next_timer().and_then(|due| self.begun.checked_add(due));
+        self.session.set_waiting(true);
         let event = tokio::select! {
             biased;
             event = poll_fn(|context| self.poll_event(context)) => event?,
             Some(()) = OptionFuture::from(due.map(sleep_until)) => Event::Timer,
         };
+        self.session.set_waiting(false);
         self.session.executor.renew_period();
         let now = self.begun.elapsed();
         match event {
@@ -340,10 +346,14 @@ impl BlockedClient<'_> {
                 return Ok((out, has_left.then_some(partition)));
             }
             Pop::Transaction(work, layout) => {
-                let work = TxnRequest {
+                let mut work = TxnRequest {
                     allowance: if reads { executor.allowance.reply } else { 0 },
                     ..work
                 };
+                if let Some(tag) = &executor.tag {
+                    let rule = MergeRule::Command(layout.clone(), state.client.resp3);
+                    tag_transaction(&mut work, &rule, tag.window, tag.first);
+                }
                 let (id, period) = (state.client.id, executor.period());
                 let begin = async |work| {
                     let is_gone =

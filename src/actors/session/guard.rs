@@ -88,6 +88,7 @@ impl State {
     /// Resets the login to that of a new connection.
     pub(super) fn log_out(&mut self, worker: &WorkerState) {
         log_in_by_default(&self.entry, worker);
+        self.proxied.iter_mut().for_each(|proxied| proxied.link.on_login(None));
         self.reload_user();
     }
 

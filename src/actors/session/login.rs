@@ -58,13 +58,17 @@ impl Session {
     }
 
     async fn log_in(&mut self, name: &[u8], password: &[u8]) -> Result<(), CommandError> {
-        let password = PasswordHash::of(password);
+        let (plain, password) = (password, PasswordHash::of(password));
         let user = tokio::select! {
             biased;
             user = self.worker.logins.authenticate(&self.state.client, name, password) => user?,
             _ = self.entry.signal.wait_for_kill() => return Err("ERR the connection is being closed".into()),
         };
         self.worker.logins.log_in(&self.entry, Some(user), Some(password));
+        self.state
+            .proxied
+            .iter_mut()
+            .for_each(|proxied| proxied.link.on_login(Some((name, plain))));
         self.state.reload_user();
         // Subscriptions and monitoring started under the previous user must be checked against the
         // new user's rules.

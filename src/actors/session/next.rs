@@ -8,6 +8,7 @@ use quorate_commands::scan::ClusterScan;
 use quorate_commands::scripts::Callee;
 use quorate_commands::spec::Spec;
 use quorate_commands::transaction::Queue;
+use quorate_proxy::protocol::DoubtfulWindow;
 
 /// A command that waits for all earlier replies, and delays all later commands.
 pub(super) enum Barrier {
@@ -46,6 +47,8 @@ pub(super) enum Next {
     Run(Barrier),
     /// Run a blocking command, with its timeout in ms.
     Block(BlockedCall, u64),
+    /// Report the outcome of a proxy's earlier window.
+    Recover(Box<DoubtfulWindow>),
     /// Wait, and then process the held request again.
     Defer(Deferral),
     /// Send this protocol error, and close the connection.

@@ -28,6 +28,11 @@ impl Session {
     ) -> io::Result<()> {
         self.update_info();
         match query {
+            NodeQuery::SendRdb if self.state.proxied.is_some() => {
+                Reply::new(out, false)
+                    .error("ERR SYNC does not work through a proxy: connect to a node");
+                Ok(())
+            }
             NodeQuery::SendRdb => Box::pin(RdbExport::send(self, out)).await,
             NodeQuery::Shutdown(mode) => self.shut_down(mode).await,
             query => admin::execute(self.requester(), query, out).await,
@@ -137,6 +142,7 @@ impl Session {
                 return Ok(());
             }
             self.write(&lines.concat()).await?;
+            self.report_progress()?;
         }
         Ok(())
     }

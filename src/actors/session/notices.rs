@@ -70,7 +70,8 @@ pub(super) async fn process_notices(requester: Requester<'_>, notices: &[u8]) ->
         return Ok(());
     }
     let users = worker.logins.users();
-    let records = worker.audit.record(&users, (client.user_name(), &client.address), audited);
+    let records =
+        worker.audit.record(&users, (client.user_name(), &client.audit_address()), audited);
     match Box::pin(requester.await_records(records)).await {
         true => Ok(()),
         false => Err(io::Error::other(NOT_RECORDED)),

@@ -23,6 +23,7 @@ use quorate_commands::reply::Reply;
 use quorate_commands::scripts::{Callee, ScriptCommand};
 use quorate_commands::spec::Spec;
 use quorate_commands::transaction::Queue;
+use quorate_scripting::call::CallList;
 use quorate_scripting::route::{PartitionRoute, ProgramRoutes};
 use quorate_scripting::script::Script;
 use quorate_scripting::transaction::{self, Lookup, ReplyElement, Step, compile, needs_lookup};
@@ -81,6 +82,7 @@ fn with_routes<T>(
         route_of: &route_of,
         own_lane: worker.routes.own() as u16,
         locks_lane: locks_lane as u16,
+        needs_receipts: state.proxied.is_some() && worker.has_receipts(state.client.table),
     })
 }
 
@@ -204,11 +206,15 @@ impl Session {
         queue: Queue,
         out: &mut Vec<u8>,
     ) -> io::Result<()> {
-        let (steps, answer) = self.commit_queue(spec, queue).await?;
+        let (steps, answer, is_replayed) = self.commit_queue(spec, queue).await?;
         forget_watched(&mut self.state, &self.worker);
         let resp3 = self.state.client.resp3;
         let notices = &mut self.executor.programs().0.schedule.notices;
         let elements = transaction::elements(&steps, &answer, resp3, notices);
+        if is_replayed {
+            // A lost node has processed the scripts' notices, or nobody will.
+            notices.clear();
+        }
         self.finish_programs().await?;
         // The later commands have rounds of their own.
         self.executor.clear_programs();
@@ -235,29 +241,42 @@ impl Session {
         Ok(())
     }
 
-    /// Runs the atomic part of a `MULTI`, and returns its steps and its answer.
+    /// Runs the atomic part of a `MULTI`, and returns its steps, its answer, and whether that answer
+    /// is from a proxy's earlier connection.
     async fn commit_queue(
         &mut self,
         spec: &'static Spec,
         queue: Queue,
-    ) -> io::Result<(Vec<Step>, Vec<u8>)> {
+    ) -> io::Result<(Vec<Step>, Vec<u8>, bool)> {
         let mut budget = RetryBudget::default();
         let lookups = match self.look_up_scripts(&queue, &mut budget).await {
             Ok(lookups) => lookups,
-            Err(reply) => return Ok((Vec::new(), reply)),
+            Err(reply) => return Ok((Vec::new(), reply, false)),
         };
         self.begin_alone(budget);
         let Session { state, worker, executor, .. } = self;
+        let replayed =
+            state.proxied.as_mut().and_then(|own| own.link.replay_exec(&queue, state.client.table));
+        if replayed.is_some() || state.watching.is_lost {
+            let mut answer = replayed.unwrap_or_default().to_vec();
+            if state.watching.is_lost && (answer.is_empty() || answer.starts_with(b"-TRYAGAIN")) {
+                answer.clear();
+                transaction::write_watch_failed(&mut answer);
+            }
+            let context = (&state.client, &*worker.node.stats(), &place(&state.client, worker));
+            let steps = compile(queue, lookups, context, &|| (0, 0), &mut CallList::default());
+            return Ok((steps.unwrap_or_default(), answer, true));
+        }
         if let Err(error) =
             add_exec((spec, Argv::new(b"", &[])), (queue, lookups), state, worker, executor)
         {
             let mut reply = Vec::new();
             Reply::new(&mut reply, false).error(&error);
             state.audited.actions.clear();
-            return Ok((Vec::new(), reply));
+            return Ok((Vec::new(), reply, false));
         }
         let answer = self.run_alone().await?;
-        Ok((self.executor.programs().0.schedule.take_steps(), answer))
+        Ok((self.executor.programs().0.schedule.take_steps(), answer, false))
     }
 
     /// Looks up the scripts of a queue's calls, and loads the scripts of its `SCRIPT LOAD`s.

@@ -62,7 +62,7 @@ async fn leave_topics(topics: Vec<(TopicKind, Box<[u8]>)>, client: u64, worker: 
 
 impl State {
     fn set_tracking(&mut self, mode: TrackingMode) {
-        self.has_modes = mode.is_on || self.client.is_cluster_mode;
+        self.has_modes = mode.is_on || self.client.is_cluster_mode || self.proxied.is_some();
         (self.client.tracking, self.info_changed) = (mode, true);
     }
 }
@@ -127,6 +127,10 @@ impl Session {
                         if self.entry.topics.borrow_mut().add(kind, name) {
                             let client = self.state.client.id;
                             self.worker.pubsub.subscribe(kind, name, client, &self.output);
+                            self.state
+                                .proxied
+                                .iter_mut()
+                                .for_each(|own| own.link.on_topic(kind, name, true));
                         }
                         let left = self.entry.topics.borrow().counts().reply_count(kind);
                         pubsub::confirm(call, Some(name), left, &mut reply);
@@ -163,6 +167,10 @@ impl Session {
                     }
                     if self.entry.topics.borrow_mut().remove(kind, name) {
                         self.worker.pubsub.unsubscribe(kind, name, self.state.client.id);
+                        self.state
+                            .proxied
+                            .iter_mut()
+                            .for_each(|own| own.link.on_topic(kind, name, false));
                     }
                     let left = self.entry.topics.borrow().counts().reply_count(kind);
                     pubsub::confirm(call, Some(name), left, &mut reply);

@@ -45,7 +45,7 @@ impl Session {
         self.executor.seal(ReplyLimit::Each);
         let mut has_waited = false;
         loop {
-            if begun.is_some() || self.state.watching.is_pending() {
+            if begun.is_some() || self.state.watching.is_pending() || self.state.has_modes {
                 self.collect_answers();
                 self.finish_programs().await?;
             } else {
@@ -122,6 +122,9 @@ impl Session {
                 Some(spec) => worker.statistics.note_reply(Some(spec), &out[start..]),
                 None => out.extend_from_slice(state.watching.on_reply(position, answer)),
             }
+            if let Some(proxied) = &mut state.proxied {
+                proxied.link.on_reply(position, &out[start..]);
+            }
             if !is_wanted {
                 out.truncate(start);
             }
@@ -182,6 +185,10 @@ impl Session {
     /// Like [`Session::write_out`], for a reply that follows `start` bytes of earlier replies.
     pub(super) async fn write_out_from(&mut self, start: usize) -> io::Result<()> {
         self.worker.statistics.note_reply(self.state.client.last, &self.out[start..]);
+        if let Some(proxied) = &mut self.state.proxied {
+            proxied.link.on_reply(0, &self.out[start..]);
+            proxied.link.advance(1);
+        }
         if self.mute {
             self.out.truncate(start);
         }

@@ -8,7 +8,7 @@ use super::next::{Barrier, Next};
 use super::programs::{add_cached_call, add_exec, cached_scripts};
 use super::pubsub::{forget_topics, publish};
 use super::transaction::{control_transaction, enqueue, forget_watched};
-use super::{Session, State, cluster_mode, place};
+use super::{Session, State, cluster_mode, place, proxied};
 use crate::actors::executor::{Executor, TRANSACTIONS_MAX, slowlog_args};
 use crate::actors::worker::WorkerState;
 use crate::metrics::CommandClass;
@@ -153,12 +153,13 @@ fn request(
         Err(Denied::Deferred(deferral)) => return Some(Next::Defer(deferral)),
     }
     if state.has_modes
-        && let Break(next) = apply_modes(spec, argv, state, worker, &mut reply)
+        && let Break(next) = apply_modes(spec, argv, state, worker, executor)
     {
         return intercepted(next, worker, executor);
     }
     worker.statistics.count_call(spec);
     if state.queue.is_some() && waits_for_exec(spec) {
+        let mut reply = Reply::new(executor.round.immediate(), state.client.resp3);
         enqueue(spec, argv, state, worker, &mut reply);
         return answered(worker, Some(spec), executor);
     }
@@ -179,9 +180,12 @@ fn request(
 fn reject_unresolved(
     argv: Argv<'_>,
     state: &mut State,
-    worker: &WorkerState,
+    worker: &Rc<WorkerState>,
     executor: &mut Executor,
 ) -> Option<Next> {
+    if let Break(next) = proxied::on_message(argv, state, worker, executor) {
+        return next;
+    }
     if quorate_commands::is_http(argv) {
         worker.logins.warn_of_http(&state.client);
         executor.round.discard_immediate();
@@ -215,8 +219,13 @@ fn plan_control(
     let Some(queue) = control_transaction(control, state, worker, &mut reply) else {
         return answered_untimed(spec, argv, &state.client, worker, executor);
     };
-    let can_join =
-        queue.is_keyed() && state.watching.is_empty() && state.audited.actions.is_empty();
+    let is_in_doubt = state.proxied.as_ref().is_some_and(|proxied| {
+        proxied.link.is_in_doubt(proxied.link.next().saturating_add(executor.round.len() as u64))
+    });
+    let can_join = !is_in_doubt
+        && queue.is_keyed()
+        && state.watching.is_empty()
+        && state.audited.actions.is_empty();
     let Some(scripts) = can_join.then(|| cached_scripts(&queue, worker, executor)).flatten() else {
         return Some(Next::Run(Barrier::Exec(spec, queue)));
     };
@@ -428,7 +437,7 @@ pub(super) fn count_operation(
     }
 }
 
-/// Applies cluster mode and tracking to a request. Breaks with the request's action if it takes
+/// Applies a proxy's recovery, cluster mode and tracking to a request. Breaks with the request's action if it takes
 /// another path, or with `None` if it has been answered.
 #[cold]
 #[inline(never)]
@@ -437,8 +446,17 @@ fn apply_modes(
     argv: Argv<'_>,
     state: &mut State,
     worker: &WorkerState,
-    reply: &mut Reply<'_>,
+    executor: &mut Executor,
 ) -> ControlFlow<Option<Next>> {
+    let gathered = executor.round.len();
+    let reply = &mut Reply::new(executor.round.immediate(), state.client.resp3);
+    if let Some(proxied) = &mut state.proxied {
+        let is_queued = state.queue.is_some();
+        if let Some(answer) = proxied.link.on_request(spec, gathered, &state.client, is_queued) {
+            reply.raw(answer);
+            return Break(None);
+        }
+    }
     if state.client.is_cluster_mode {
         cluster_mode::intercept(spec, argv, state, worker, reply)?;
     }

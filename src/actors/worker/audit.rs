@@ -108,7 +108,7 @@ impl AuditWriter {
             return;
         };
         let user = user.map_or_else(|| "(unknown)".to_owned(), escape_name);
-        let record = self.describe(user, &client.address, action, AuditOutcome::Refused);
+        let record = self.describe(user, &client.audit_address(), action, AuditOutcome::Refused);
         if let Some(record) = summary.borrow_mut().add(record, (self.clock)().mono) {
             self.store(class, vec![record]);
         }

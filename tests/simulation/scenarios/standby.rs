@@ -1,6 +1,7 @@
 //! A second cluster that follows the archive, and its promotion.
 
 use super::backups::write_filler;
+use super::proxy::{await_rounds, count};
 use crate::object_store::{directory, inspect, with_store};
 use crate::plan::{SENTINEL_PORT, host};
 use crate::scripted::{Client, Cluster, Rule, Setup, TIMEOUT, ms, seconds, show};
@@ -1314,5 +1315,41 @@ fn standby_shows_all_writes_of_a_long_script_whose_commit_is_under_way() {
         assert_eq!(standby.call("DBSIZE"), "1802");
         assert_eq!(script.reply(), "1");
         assert_equal(&primary, &standby);
+    });
+}
+
+#[test]
+fn proxy_hides_a_planned_switchover() {
+    Setup::elastic().with(ARCHIVE).run(|cluster| {
+        let (primary, standby) = (Site::first(cluster), Site::start(cluster, &[4], &[STANDBY]));
+        standby.catch_up(&primary);
+        cluster.start_proxy(&[1, 4]);
+        let counters =
+            [("INCR a", "#"), ("INCR b|GET b|MULTI|INCR c|EXEC", r##"# "#" OK QUEUED [#]"##)];
+        let counters = counters.map(|(lines, expected)| count(cluster, lines, expected));
+        await_rounds(cluster, &counters);
+        primary.tool().admin("demote");
+        standby.tool().admin("promote");
+        await_rounds(cluster, &counters);
+    });
+}
+
+#[test]
+fn proxy_does_not_repeat_a_write_after_an_unplanned_promotion() {
+    Setup::elastic().with(ARCHIVE).detects(Rule::OnlyTheSameClusterGivesProof).run(|cluster| {
+        let (primary, standby) = (Site::first(cluster), Site::start(cluster, &[4], &[STANDBY]));
+        standby.catch_up(&primary);
+        cluster.start_proxy(&[1, 4]);
+        let mut client = cluster.connect_to_proxy();
+        cluster.lose_proxied_replies(1);
+        client.send("INCR n");
+        cluster.advance(ms(100));
+        cluster.pause_proxy(|| {
+            standby.catch_up(&primary);
+            cluster.kill_all(&primary.nodes);
+            standby.tool().admin("promote --force");
+        });
+        assert!(client.reply().starts_with("-UNKNOWN"));
+        assert_eq!(client.call("GET n"), "\"1\"");
     });
 }

@@ -48,6 +48,8 @@ pub struct Client {
     pub tracking: TrackingMode,
     /// The remote address of the connection.
     pub address: Arc<str>,
+    /// The address of the client behind a proxy, as that proxy reports it.
+    pub origin: Option<Arc<str>>,
     /// The local address of the connection.
     pub local_address: Arc<str>,
     /// Whether the connection uses TLS.
@@ -149,6 +151,7 @@ impl Client {
             topics: TopicCounts::default(),
             tracking: TrackingMode::default(),
             address: address.into(),
+            origin: None,
             local_address: local_address.into(),
             is_encrypted: false,
             is_sentinel: false,
@@ -164,6 +167,15 @@ impl Client {
             micros: now.0.saturating_mul(1000),
             last: None,
             usage: ClientUsage::default(),
+        }
+    }
+
+    /// Returns the client's address for the audit log, such as `10.0.0.7:4312 via 10.0.0.2:5110`.
+    /// Anyone can claim to be a proxy, so the connection's own address always follows.
+    pub fn audit_address(&self) -> String {
+        match &self.origin {
+            Some(origin) => format!("{origin} via {}", self.address),
+            None => self.address.to_string(),
         }
     }
 

@@ -93,11 +93,12 @@ impl<M: StateMachine> InPlace<'_, M> {
     /// Starts the batch's next program, which was sent to the partition `home`.
     ///
     /// Returns false if an earlier operation waits for a lock or needs another leader. The batch
-    /// must then stop, because the program could overtake that operation.
+    /// must then stop, because the program could overtake that operation. The reply to a program that
+    /// `is_proxied` waits for its receipt.
     #[inline]
-    pub fn begin(&mut self, home: PartitionId, replies: &Replies) -> bool {
+    pub fn begin(&mut self, home: PartitionId, replies: &Replies, is_proxied: bool) -> bool {
         let waiter = OpWaiter { parked: self.run.parked, index: replies.len() as u32 };
-        let follows_held = self.run.holes > 0
+        let follows_held = (self.run.holes > 0 || is_proxied)
             && (self.bucket.partition(home).and_then(Partition::pipeline))
                 .is_some_and(|log| log.holds_batch_of(waiter));
         (self.home, self.is_unlogged) = (home, false);

@@ -17,11 +17,13 @@ use crate::local::LocalReplica;
 use crate::locks::ScriptPhase;
 use crate::op::{OpWaiter, Parked};
 use crate::proposals::Completion;
+use crate::record::ProxyRecord;
 use crate::replica::Mutation;
 use quorate_base::ids::Now;
-use quorate_base::rules::limit;
+use quorate_base::rules::{Rule, enabled, limit};
 use quorate_batch::machine::StateMachine;
 use quorate_batch::refusal::Refusal;
+use quorate_batch::tag::ProxyReceipt;
 use quorate_batch::{Batch, Replies};
 use quorate_store::tables::TableSizes;
 
@@ -136,7 +138,9 @@ impl<M: StateMachine> Bucket<M> {
             local.propose(Mutation::ApplyStaged, Completion::Nothing, now);
             return wait_for_log(commit, local);
         }
-        if local.replica.tables().restrictions.limit_clients() {
+        if local.replica.tables().restrictions.limit_clients()
+            || request.tag.as_ref().is_some_and(|tag| local.replica.proxied.rejects(&tag.window))
+        {
             return CommitStatus::Aborted;
         }
         let ScriptEffects { ops, growth, adds_data, .. } = &commit.effects;
@@ -168,6 +172,14 @@ impl<M: StateMachine> Bucket<M> {
         let (parked, timestamp) = (self.parking.next(), local.timestamp(now));
         if let Some(log) = local.kind.pipeline_mut() {
             log.set_time(timestamp);
+            if let Some((window, number)) =
+                request.tag.as_ref().and_then(|tag| Some((tag.window, tag.number(0)?)))
+                && enabled(Rule::LongScriptsHaveReceipts)
+            {
+                let mut list = Vec::new();
+                ProxyReceipt::Answer(&commit.answer).put(number, &mut list);
+                log.log_proxy_record(ProxyRecord::Receipts(window, &list), timestamp);
+            }
             log.hold_reply(OpWaiter { parked, index: 0 });
         }
         // The entry closes one hole, and `end_commit` the other.

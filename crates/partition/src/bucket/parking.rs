@@ -17,10 +17,12 @@ use quorate_base::rules::{Rule, enabled};
 use quorate_batch::machine::{StateMachine, is_repeatable, too_long};
 use quorate_batch::receipt::{BatchWrites, RECEIPT_REPLY_BYTES_MAX, RequestId, doubt, put_reply};
 use quorate_batch::refusal::Refusal;
+use quorate_batch::tag::ProxyReceipt;
 use quorate_batch::{Batch, Replies};
 use quorate_store::tables::Access;
 use quorate_txn::protocol::{LockRequest, Participants, Ticket};
 use quorate_txn::timeout_clock::TimeoutClock;
+use smallvec::SmallVec;
 use std::collections::{BTreeMap, BTreeSet};
 use std::marker::PhantomData;
 
@@ -227,8 +229,22 @@ impl<M: StateMachine> Parking<M> {
             return;
         };
         let waiting = self.batch(waiter.parked);
-        let op = waiting.batch.op(waiter.index as usize);
-        match partition.granted(ticket, Some((&op, waiter)), now, &mut reply, &mut out.effects) {
+        let (op, tag) = (waiting.batch.op(waiter.index as usize), waiting.batch.tag.as_deref());
+        let proxied = tag.and_then(|tag| Some((tag, tag.number(waiter.index as usize)?)));
+        if proxied.is_some_and(|(tag, _)| !partition.admit_proxied(tag, waiter.parked, now))
+            && enabled(Rule::LockWaitersCheckTheFence)
+        {
+            partition.granted(ticket, None, now, &mut reply, &mut out.effects);
+            return self.refuse(waiter, &Refusal::Fenced, out);
+        }
+        let status =
+            partition.granted(ticket, Some((&op, waiter)), now, &mut reply, &mut out.effects);
+        if let (Some((tag, number)), Some(ExecuteStatus::Held)) = (proxied, &status) {
+            let mut list = Vec::new();
+            ProxyReceipt::Answer(&reply).put(number, &mut list);
+            partition.log_proxy_receipts(tag.window, &list, now);
+        }
+        match status {
             Some(ExecuteStatus::Done) => self.fill(waiter, &reply, out),
             Some(ExecuteStatus::Held) => {
                 // A held reply is filled twice: now, and when its outcome is known.
@@ -280,6 +296,33 @@ impl<M: StateMachine> Parking<M> {
             }
         }
         self.batch(parked).receipts = may_wait.then(|| Box::new(receipts));
+    }
+
+    /// Logs the receipts of a proxy's batch, which has just been parked.
+    pub(super) fn log_proxy_receipts(
+        &self,
+        partitions: &mut PartitionSet<M>,
+        parked: Parked,
+        now: Now,
+    ) {
+        let Some(waiting) = self.get(parked) else { return };
+        let Some(tag) = &waiting.batch.tag else { return };
+        let mut lists = SmallVec::<[(PartitionId, Vec<u8>); 1]>::new();
+        for index in 0..waiting.replies.len() {
+            // An operation that has not run has an empty reply.
+            let (id, reply) = (waiting.batch.head(index).partition, waiting.reply(index));
+            let Some(number) = tag.number(index).filter(|_| !reply.is_empty()) else { continue };
+            let at = lists.iter().position(|(own, _)| *own == id).unwrap_or(lists.len());
+            if at == lists.len() {
+                lists.push((id, Vec::with_capacity(64)));
+            }
+            ProxyReceipt::Answer(reply).put(number, &mut lists[at].1);
+        }
+        for (id, list) in lists {
+            if let Some(partition) = partitions.get_mut(id) {
+                partition.log_proxy_receipts(tag.window, &list, now);
+            }
+        }
     }
 
     /// Logs the replies of a batch's operations on one partition, up to the write `last`, unless an

@@ -1,16 +1,18 @@
 //! The requests that concern [receipts](quorate_batch::receipt): queries, releases, and the check
-//! that an origin has room for more. [`Parking`](super::Parking) logs the receipts themselves.
+//! that an origin has room for more. Also the fences of [proxies](quorate_batch::tag).
+//! [`Parking`](super::Parking) logs the receipts themselves.
 
 use super::parking::ParkedBatch;
 use super::{Bucket, Executed};
 use crate::local::Kind;
-use crate::op::OpWaiter;
+use crate::op::{ExecuteStatus, OpWaiter};
 use crate::proposals::Completion;
 use quorate_base::ids::Now;
 use quorate_base::rules::{Rule, enabled};
 use quorate_batch::machine::StateMachine;
 use quorate_batch::receipt::{ReceiptRelease, RequestId, RequestOrigin};
 use quorate_batch::refusal::Refusal;
+use quorate_batch::tag::WindowTag;
 use quorate_batch::{Batch, Replies};
 use quorate_store::tables::Access;
 
@@ -63,6 +65,59 @@ impl<M: StateMachine> Bucket<M> {
         }
         replies.end();
         Executed::Done(batch, replies)
+    }
+
+    /// Executes a batch with a proxy's [tag](quorate_batch::tag) through `execute`, and logs its
+    /// receipts. Rejects all operations instead if a partition has fenced the window.
+    pub fn execute_proxied(
+        &mut self,
+        batch: Batch,
+        now: Now,
+        execute: impl FnOnce(&mut Self, Batch) -> Executed,
+    ) -> Executed {
+        let Some(tag) = &batch.tag else { return execute(self, batch) };
+        let (parked, mut admitted) = (self.parking.next(), None);
+        for index in (0..batch.len()).filter(|index| tag.number(*index).is_some()) {
+            let id = self.eventual.local_replica_for(batch.head(index).partition);
+            if admitted.replace(id) != Some(id)
+                && self.partitions.touch(id).is_some_and(|one| !one.admit_proxied(tag, parked, now))
+            {
+                let mut replies = Replies::default();
+                for _ in 0..batch.len() {
+                    M::refuse(&Refusal::Fenced, &mut replies.bytes);
+                    replies.end();
+                }
+                return Executed::Done(batch, replies);
+            }
+        }
+        let executed = execute(self, batch);
+        if let Executed::Parked(parked) = executed {
+            self.parking.log_proxy_receipts(&mut self.partitions, parked, now);
+        }
+        executed
+    }
+
+    /// Executes a batch of fences, each with an encoded [`WindowTag`].
+    pub fn fence_windows(&mut self, batch: Batch, now: Now) -> Executed {
+        let (parked, mut replies, mut holes) = (self.parking.next(), Replies::default(), 0);
+        for op in batch.iter() {
+            let waiter = OpWaiter { parked, index: replies.len() as u32 };
+            let window = WindowTag::decode(op.args.get(0));
+            let status = self.partitions.touch(op.head.partition).zip(window).map(
+                |(partition, (window, _))| partition.fence(window, waiter, now, &mut replies.bytes),
+            );
+            match status {
+                Some(ExecuteStatus::Done) => {}
+                Some(ExecuteStatus::Held | ExecuteStatus::Proposed) => holes += 1,
+                _ => replies.not_leader.push(waiter.index),
+            }
+            replies.end();
+        }
+        if holes == 0 {
+            return Executed::Done(batch, replies);
+        }
+        self.parking.put(parked, ParkedBatch::new(batch, replies, holes));
+        Executed::Parked(parked)
     }
 
     /// Logs a release, whose first argument is an encoded [`ReceiptRelease`]. Nobody waits for the

@@ -4,6 +4,7 @@ use super::{CommitContext, Deferred, Leader};
 
 use crate::locks::{LockOwner, WaitingRequest};
 use crate::proposals::Completion;
+use crate::record::ProxyRecord;
 use crate::replica::Mutation;
 use quorate_base::ids::{Millis, TxnId};
 use quorate_base::rules::{Rule, enabled};
@@ -227,6 +228,11 @@ impl Leader {
             cx.reply(txn, rejected(refusal));
             return false;
         }
+        let tag = prepare.part.batch.tag.as_ref();
+        if tag.is_some_and(|tag| cx.local.replica.proxied.rejects(&tag.window)) {
+            cx.reply(txn, rejected(Refusal::Fenced));
+            return false;
+        }
         // The Coordinator's oldest transaction always passes, because the release waits for it.
         if txn.sequence > prepare.done_below
             && !cx.local.replica.receipts.has_room(RequestId::from(txn).origin, prepare.done_below)
@@ -243,7 +249,12 @@ impl Leader {
         let timestamp = cx.local.timestamp(cx.now);
         match cx.local.admit_prepare(&prepare, timestamp) {
             Ok(true) => {
+                let receipts = tag.and_then(|_| cx.local.proxy_receipts(&prepare, None, timestamp));
                 self.propose(Mutation::Prepare(prepare, lock_requests), Completion::Vote(txn), cx);
+                if let Some((window, list)) = receipts {
+                    let record = ProxyRecord::Prepared(txn, window, &list);
+                    cx.local.kind.logged().log_proxy_record(record, timestamp);
+                }
                 return !is_sole;
             }
             Ok(false) => cx.reply(txn, ToCoordinator::LargeReplies { txn }),

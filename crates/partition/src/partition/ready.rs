@@ -16,6 +16,7 @@ use quorate_base::ids::{Incarnation, Millis, NodeId, Now, TableIndex, Term};
 use quorate_base::rules::{Rule, enabled};
 use quorate_batch::OpResult;
 use quorate_batch::machine::StateMachine;
+use quorate_batch::tag;
 use quorate_consensus::{Committed, Envelope, Fetch, Output, Persist, Position, ReplicaId, Role};
 use quorate_store::events::{KeyEvent, MISSED};
 use quorate_store::waiters::Waiters;
@@ -261,6 +262,10 @@ impl<M: StateMachine> Partition<M> {
                 Completion::Receipt(waiter, request) => {
                     cx.local.answer_receipt_query(*request, &mut replies.bytes);
                     replies.end();
+                    outcomes.push((waiter, OpOutcome::Replied(replies.len() as u32 - 1)));
+                }
+                Completion::Fenced(waiter, window) => {
+                    replies.push(&tag::encode(&cx.local.replica.proxied.reply(&window)));
                     outcomes.push((waiter, OpOutcome::Replied(replies.len() as u32 - 1)));
                 }
                 completion => {

@@ -1,11 +1,11 @@
-//! The state that a new partition inherits in a split or merge: its keys, and the timestamp that
-//! decides which keys have expired.
+//! The state that a new partition inherits in a split or merge: its keys, the timestamp that
+//! decides which keys have expired, and the receipts and fences of proxies.
 //!
 //! No transaction state is inherited. The write that *sealed* the old partition (froze its keys)
 //! has waited for all prepared transactions, and the old partition still answers queries about
 //! their outcomes.
 
-use super::Replica;
+use super::{ProxyReceipts, Replica};
 use quorate_base::ids::{Millis, PartitionId};
 use quorate_base::rules::{Rule, enabled};
 use quorate_base::slots::SlotRange;
@@ -21,6 +21,7 @@ pub struct Inheritance {
     parent: PartitionId,
     keys: SlotKeys,
     sealed_at: Millis,
+    proxied: ProxyReceipts,
     /// The parent's current time, if its replica knows it. Unlike the other fields, it differs
     /// between nodes.
     pub(crate) clock: Option<Millis>,
@@ -52,6 +53,12 @@ impl<M: StateMachine> Replica<M> {
             comparison: Box::new(Comparison::inherited()),
             ..Replica::new(id, hasher)
         };
+        // The parents may arrive in any order.
+        let mut parents = Vec::from_iter(&parts);
+        parents.sort_by_key(|part| part.parent);
+        for part in parents.iter().filter(|_| enabled(Rule::ChildrenInheritFences)) {
+            replica.proxied.inherit(&part.proxied);
+        }
         replica
             .engine
             .tables
@@ -104,6 +111,7 @@ impl<M: StateMachine> Replica<M> {
                 parent: self.id,
                 keys,
                 sealed_at,
+                proxied: self.proxied.clone(),
                 clock,
             })
             .collect()

@@ -167,6 +167,7 @@ impl<M: StateMachine> Replica<M> {
     pub(super) fn apply_outcome(&mut self, txn: TxnId, decision: Decision) -> bool {
         self.txns.finished.finish(txn, decision);
         let Some(intent) = self.txns.take_intent(txn) else { return true };
+        self.proxied.decide(txn, decision, self.timestamp);
         if decision == Decision::Abort {
             if intent.is_announced
                 && !intent.is_applied()

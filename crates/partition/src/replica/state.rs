@@ -82,6 +82,7 @@ impl<M: StateMachine> Replica<M> {
             .for_each(|(id, ends)| put_value(out, BlockKind::FinishedTxns, &(id.node, ends)));
         if enabled(Rule::SnapshotsKeepReceipts) {
             self.receipts.put_blocks(out);
+            self.proxied.put_blocks(out);
         }
         if let Some(copy) = self.engine.tables.eventual() {
             pages::put_value(out, pages::BlockKind::Watermark, &copy.progress);
@@ -233,6 +234,7 @@ impl<M: StateMachine> Replica<M> {
             show(format!("ends {node} {incarnation:?} {below} {ended:?} {earlier:?}").as_bytes());
         }
         self.receipts.describe(show);
+        self.proxied.describe(show);
         let hasher = self.engine.tables.hasher();
         for (index, chunk) in self.staged.chunks.iter().enumerate() {
             let (is_committed, digest) = (self.staged.is_committed, hasher.digest(chunk));

@@ -161,6 +161,7 @@ impl<M: StateMachine> Transactions<M> {
             self.routes.durability_level(*id) == self.routes.durability_level(first)
                 && part.watched.is_empty()
                 && part.locks.is_empty()
+                && part.batch.tag.is_none()
                 && part
                     .batch
                     .iter()

@@ -25,6 +25,7 @@ use quorate_base::ids::{Now, PartitionId, TxnId};
 use quorate_base::rules::{Rule, enabled};
 use quorate_batch::machine::{Answered, StateMachine};
 use quorate_batch::refusal::Refusal;
+use quorate_batch::tag::TagSubject;
 use quorate_batch::{Batch, Replies};
 use std::collections::BTreeMap;
 
@@ -56,6 +57,23 @@ fn conclude<M: StateMachine>(request: &TxnRequest, reads: &[LockedRead]) -> Next
     }
     replies.end();
     NextStep::Commit(follows, replies)
+}
+
+/// Makes every participant log the replies of a commit, if the request comes from a proxy. Even a
+/// commit without writes then needs a prepare.
+fn with_receipts(mut step: NextStep, request: &TxnRequest) -> NextStep {
+    if let (NextStep::Commit(writes, replies), Some(tag)) =
+        (&mut step, &request.coordinator_ops.tag)
+    {
+        let mut tag = tag.clone();
+        if let TagSubject::Part(_, receipt) = &mut tag.subject {
+            receipt.replies = Some(replies.clone());
+        }
+        for (id, _) in &request.parts {
+            writes.entry(*id).or_default().tag = Some(tag.clone());
+        }
+    }
+    step
 }
 
 impl<M: StateMachine> Transactions<M> {
@@ -98,6 +116,7 @@ impl<M: StateMachine> Transactions<M> {
             ReadKind::Replies => conclude::<M>(&txn.request, &reads),
             ReadKind::Copies => self.evaluator.evaluate(&txn.request.coordinator_ops, reads),
         };
+        let step = with_receipts(step, &txn.request);
         self.perform(id, step, now, effects);
     }
 

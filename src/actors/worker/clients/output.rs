@@ -8,14 +8,19 @@
 //! Other tasks push pub/sub messages into the buffer. Small messages from one turn of the event
 //! loop share a write. A large message is not copied: the buffers of all its receivers refer to one
 //! allocation.
+//!
+//! A proxy gets all output in [frames](quorate_proxy::protocol). Small ones are collected until a
+//! control frame or the end of some messages, so that a reply and its progress share one write.
 
 use super::client_memory::ClientMemory;
 use super::{ClientEntry, Clients};
 use crate::actors::worker::backlog::{Backlog, Chunk};
 use crate::actors::worker::setup::WorkerSetup;
 use quorate_base::ids::Millis;
+use quorate_batch::tag::encode;
 use quorate_commands::reply::Reply;
 use quorate_commands::settings::Settings;
+use quorate_proxy::protocol::{FrameKind, ToProxy};
 use quorate_transport::stream::Writer;
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
@@ -40,6 +45,9 @@ pub struct Outputs {
 /// which a message is shared by its receivers.
 pub(crate) const LARGE_MESSAGE_BYTES: usize = 32 << 10;
 
+/// The capacity in bytes that the buffer for a proxy's frames keeps after a write.
+const FRAME_BYTES_RETAINED: usize = 2 << 10;
+
 /// The most bytes that a bulk string's length line and terminator add to its payload.
 const BULK_FRAME_BYTES: usize = 32;
 
@@ -61,6 +69,10 @@ pub struct OutputBuffer {
     sent: Cell<u64>,
     failed: Cell<Option<io::ErrorKind>>,
     messages: PushMessages,
+    /// Whether the client is a proxy.
+    is_framed: Cell<bool>,
+    /// The frames that wait for the next write.
+    frames: RefCell<Vec<u8>>,
 }
 
 /// The push messages for the client.
@@ -86,6 +98,9 @@ struct PushMessages {
     expects_invalidations: Cell<bool>,
     /// Whether any client has redirected its invalidations to this client.
     is_redirect_target: Cell<bool>,
+    /// Whether a proxy has been sent messages since their last end, and whether only a part of one.
+    is_unended: Cell<bool>,
+    is_partial: Cell<bool>,
 }
 
 /// Whether push messages are held back behind a reply.
@@ -159,6 +174,8 @@ impl OutputBuffer {
             sent: Cell::default(),
             failed: Cell::default(),
             messages: PushMessages::default(),
+            is_framed: Cell::default(),
+            frames: RefCell::default(),
         }
     }
 
@@ -199,16 +216,92 @@ impl OutputBuffer {
     /// # Errors
     /// Any socket error, including one from flushing earlier output.
     pub fn send(&self, bytes: &[u8]) -> io::Result<()> {
-        let rest = self.write(bytes)?;
-        if !rest.is_empty() {
-            self.buffer(rest.len(), |backlog| backlog.copy(rest, &self.shared.memory.held));
-            self.shared.memory.check();
+        if !self.is_framed.get() || !self.collect_frame(FrameKind::Replies, bytes)? {
+            self.write_or_buffer(bytes)?;
         }
         if self.messages.hold.get() == Hold::NextReply {
             self.messages.hold.set(Hold::None);
             self.send_messages();
         }
         Ok(())
+    }
+
+    #[inline(always)]
+    fn write_or_buffer(&self, bytes: &[u8]) -> io::Result<()> {
+        let rest = self.write(bytes)?;
+        if !rest.is_empty() {
+            self.buffer(rest.len(), |backlog| backlog.copy(rest, &self.shared.memory.held));
+            self.shared.memory.check();
+        }
+        Ok(())
+    }
+
+    /// Wraps all further output in frames.
+    pub fn begin_frames(&self) {
+        self.is_framed.set(true);
+        self.messages.has_task.set(true);
+    }
+
+    /// Sends a message to a proxy, after the frames that have been collected.
+    ///
+    /// # Errors
+    /// As for [`OutputBuffer::send`].
+    pub fn send_control(&self, message: &ToProxy) -> io::Result<()> {
+        self.collect_control(message)?;
+        self.flush_frames()?;
+        if self.unsent.get() > 0 {
+            self.messages.task.borrow().iter().for_each(Waker::wake_by_ref);
+        }
+        Ok(())
+    }
+
+    /// Like [`OutputBuffer::send_control`], for a message that another one follows at once.
+    ///
+    /// # Errors
+    /// As for [`OutputBuffer::send`].
+    pub fn collect_control(&self, message: &ToProxy) -> io::Result<()> {
+        let encoded = encode(message);
+        match self.collect_frame(FrameKind::Control, &encoded)? {
+            true => Ok(()),
+            false => self.write_or_buffer(&encoded),
+        }
+    }
+
+    /// Adds a frame to the next write. If it is large, writes only its header and returns false. The
+    /// caller must then write the content.
+    #[inline(never)]
+    fn collect_frame(&self, kind: FrameKind, content: &[u8]) -> io::Result<bool> {
+        if content.is_empty() && kind == FrameKind::Replies {
+            return Ok(true);
+        }
+        let mut frames = self.frames.borrow_mut();
+        kind.put_header(content.len(), &mut frames);
+        let is_small = frames.len() + content.len() <= LARGE_MESSAGE_BYTES;
+        frames.extend_from_slice(if is_small { content } else { b"" });
+        drop(frames);
+        if !is_small {
+            self.flush_frames()?;
+        }
+        Ok(is_small)
+    }
+
+    fn flush_frames(&self) -> io::Result<()> {
+        let mut frames = self.frames.take();
+        let written = self.write_or_buffer(&frames);
+        frames.clear();
+        frames.shrink_to(FRAME_BYTES_RETAINED);
+        self.frames.replace(frames);
+        written
+    }
+
+    /// Lets a proxy pass on the messages that it has been sent, unless the last is incomplete.
+    #[inline(never)]
+    fn end_messages(&self) {
+        if !self.messages.is_partial.get() && self.messages.is_unended.take() {
+            let ended =
+                self.collect_frame(FrameKind::MessagesEnd, b"").and_then(|_| self.flush_frames());
+            self.after_delivery(ended);
+        }
     }
 
     /// Ends the stream. The caller has waited until nothing is unsent.
@@ -337,6 +430,7 @@ impl OutputBuffer {
 
     /// Sends a message whose large `payload` other clients receive too. It needs no flush.
     pub(crate) fn push_shared(&self, head: &[u8], payload: &Rc<Chunk>) {
+        self.messages.is_partial.set(true);
         self.push(head);
         self.check_limit(payload.bytes().len() + self.waiting() + self.unsent.get());
         self.send_messages();
@@ -344,6 +438,8 @@ impl OutputBuffer {
             Hold::None => self.deliver_shared(payload),
             _ => self.hold_back(|held| held.share(payload.clone(), 0)),
         }
+        self.messages.is_partial.set(false);
+        self.end_messages();
     }
 
     #[inline]
@@ -410,6 +506,9 @@ impl OutputBuffer {
             true => self.hold_back(|held| held.copy(&messages, total)),
             false => self.deliver(&messages, |backlog, rest| backlog.copy(rest, total)),
         }
+        if self.is_framed.get() {
+            self.end_messages();
+        }
     }
 
     /// Holds back the messages that `add` appends.
@@ -435,17 +534,28 @@ impl OutputBuffer {
             return;
         }
         self.shared.pushed.set(self.shared.pushed.get() + messages.len() as u64);
-        match self.write(messages) {
-            Ok([]) => {}
-            Ok(rest) => {
-                self.buffer(rest.len(), |backlog| keep(backlog, rest));
-                self.shared.memory.check();
+        let is_collected = match self.is_framed.get() {
+            true => {
+                self.messages.is_unended.set(true);
+                self.collect_frame(FrameKind::Messages, messages)
             }
-            // Report the socket error to the Session.
-            Err(error) => {
-                self.fail(error.kind());
-                self.entry.signal.kill();
-            }
+            false => Ok(false),
+        };
+        let rest = is_collected
+            .and_then(|is_collected| self.write(if is_collected { b"" } else { messages }));
+        if let Ok(rest @ [_, ..]) = rest {
+            self.buffer(rest.len(), |backlog| keep(backlog, rest));
+            self.shared.memory.check();
+        }
+        self.after_delivery(rest.map(drop));
+    }
+
+    #[inline]
+    fn after_delivery(&self, written: io::Result<()>) {
+        // Report a socket error to the Session.
+        if let Err(error) = written {
+            self.fail(error.kind());
+            self.entry.signal.kill();
         }
         if self.unsent.get() > 0 {
             // The Session's task flushes the rest.

@@ -1,0 +1,102 @@
+//! Classifies commands by what a second execution would do.
+
+use quorate_commands::pubsub::PubSubCall;
+use quorate_commands::scripts::ScriptCommand;
+use quorate_commands::spec::{ADMIN, NO_AUTH, Run, Spec, WRITE};
+
+/// The effect of a command beyond its own connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CommandEffect {
+    /// It has none, or a second execution adds none, as with `SCRIPT LOAD`.
+    Repeatable,
+    /// It may write keys, and then leaves a receipt.
+    Write,
+    /// It publishes a message, which leaves no receipt.
+    Publish,
+    /// It changes the cluster or a node, or needs an audit record. Neither leaves a receipt.
+    Administration,
+}
+
+impl CommandEffect {
+    /// Returns the effect of a command. That of `EXEC` depends on the queued commands instead.
+    pub fn of(spec: &Spec) -> CommandEffect {
+        match spec.run {
+            Run::PubSub(PubSubCall::Publish(_)) => CommandEffect::Publish,
+            Run::Script(ScriptCommand::Call(_)) if spec.may_write() => CommandEffect::Write,
+            Run::Script(ScriptCommand::Call(_) | ScriptCommand::Load) => CommandEffect::Repeatable,
+            _ if spec.has(NO_AUTH) || spec.name == "monitor" => CommandEffect::Repeatable,
+            // The id of a client means another client on another node.
+            _ if spec.is_audited() || matches!(spec.name, "kill" | "unblock") => {
+                CommandEffect::Administration
+            }
+            _ if spec.has(WRITE)
+                && (spec.data().is_none() || spec.has(ADMIN) && spec.keys.first == 0) =>
+            {
+                CommandEffect::Administration
+            }
+            _ if spec.has(WRITE) => CommandEffect::Write,
+            _ => CommandEffect::Repeatable,
+        }
+    }
+}
+
+/// Returns whether a reply is an error that another node, or a later attempt, may not give.
+pub fn is_transient(reply: &[u8]) -> bool {
+    const CODES: [&[u8]; 5] = [
+        b"-CLUSTERDOWN ",
+        b"-UNKNOWN ",
+        b"-LOADING ",
+        b"-READONLY ",
+        b"-TRYAGAIN this node was out of contact",
+    ];
+    reply.first() == Some(&b'-') && CODES.iter().any(|code| reply.starts_with(code))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::CommandEffect::{self, Administration, Publish, Repeatable, Write};
+    use quorate_commands::argv::ArgvBuf;
+    use quorate_commands::spec;
+
+    #[test]
+    fn commands_are_classified() {
+        let cases: [(CommandEffect, &[&str]); 4] = [
+            (
+                Repeatable,
+                &[
+                    "GET",
+                    "INFO",
+                    "AUTH",
+                    "SCRIPT LOAD",
+                    "EVAL_RO",
+                    "CLIENT SETNAME",
+                    "CONFIG GET",
+                    "MONITOR",
+                    "WATCH",
+                ],
+            ),
+            (Write, &["SET", "BRPOP", "EVALSHA", "FCALL", "XREADGROUP", "GETEX", "MOVE"]),
+            (Publish, &["PUBLISH", "SPUBLISH"]),
+            (
+                Administration,
+                &[
+                    "FLUSHALL",
+                    "CONFIG SET",
+                    "ACL SETUSER",
+                    "CLIENT KILL",
+                    "CLIENT PAUSE",
+                    "SHUTDOWN",
+                    "MIGRATE",
+                    "FUNCTION LOAD",
+                    "SCRIPT FLUSH",
+                ],
+            ),
+        ];
+        for (effect, commands) in cases {
+            for command in commands {
+                let spec = spec::find(ArgvBuf::from_iter(command.split(' ')).argv()).unwrap();
+                assert_eq!(CommandEffect::of(spec), effect, "{command}");
+            }
+        }
+    }
+}

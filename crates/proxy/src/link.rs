@@ -1,0 +1,308 @@
+//! A node's side of a proxy's connection: the open window, the requests that must not run again, and
+//! the state that the proxy needs to continue elsewhere.
+
+use crate::effect::{CommandEffect, is_transient};
+use crate::protocol::{
+    OpenQueue, Progress, StateChanges, ToProxy, WindowHeader, WindowId, WindowKind,
+};
+use quorate_base::ids::{TableIndex, TableSet};
+use quorate_base::rules::{Rule, enabled};
+use quorate_batch::tag::{ProxySession, WindowTag};
+use quorate_commands::argv::table_index;
+use quorate_commands::client::{Client, ReplyMode};
+use quorate_commands::spec::{Control, Run, SELECTS_TABLE, Spec};
+use quorate_commands::transaction::Queue;
+use quorate_pubsub::TopicKind;
+use quorate_resp::encode_request;
+use quorate_scripting::call::split_answer;
+use serde_bytes::ByteBuf;
+use sha2::{Digest, Sha256};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+/// The reply to a request that may have run on a lost node.
+pub const IN_DOUBT: &[u8] =
+    b"-UNKNOWN a node was lost with the command in flight: it may have been applied\r\n";
+
+const OVERTAKEN: &[u8] =
+    b"-TRYAGAIN a node was lost after a later command on the same key had run: \
+    the command was not executed\r\n";
+
+/// The reply to a `PUBLISH` that may have run. Messages are delivered at most once.
+const NO_RECEIVERS: &[u8] = b":0\r\n";
+
+/// The state of one connection from a proxy.
+#[derive(Debug, Default)]
+pub struct ProxyLink {
+    window: WindowHeader,
+    /// The number of the first request that has not been answered.
+    next: u64,
+    /// The value of `next` in the last progress.
+    reported: u64,
+    /// The requests of the window that were answered without running.
+    replayed: BTreeSet<u64>,
+    /// The reason why the connection must end, if there is one.
+    failure: Option<ToProxy>,
+    /// The number of the request that began the open transaction.
+    queue_since: u64,
+    /// Whether a request since the last progress may have changed the settings.
+    is_changed: bool,
+    settings: Vec<ByteBuf>,
+    changes: StateChanges,
+    /// The last user's name and its hash.
+    user: Option<(Arc<[u8]>, u64)>,
+}
+
+impl ProxyLink {
+    /// Returns whether requests of the last window are missing, if `gathered` more than the answered
+    /// ones have arrived. A message from the proxy can only follow a complete window.
+    pub fn is_open(&self, gathered: usize) -> bool {
+        self.next.saturating_add(gathered as u64) < self.window.id.end || gathered > 0
+    }
+
+    /// Returns the current window.
+    pub fn window(&self) -> &WindowHeader {
+        &self.window
+    }
+
+    /// Returns the number of the first unanswered request.
+    pub fn next(&self) -> u64 {
+        self.next
+    }
+
+    /// Returns whether every request that has been answered has also been reported.
+    pub fn is_reported(&self) -> bool {
+        self.next == self.reported
+    }
+
+    /// Begins a window.
+    pub fn begin(&mut self, window: WindowHeader) {
+        (self.next, self.reported) = (window.id.first, window.id.first);
+        self.is_changed |= window.kind == WindowKind::Setup;
+        self.replayed.clear();
+        self.window = window;
+    }
+
+    /// Returns the identity of a window of this client's user.
+    pub fn tag(&mut self, id: &WindowId, client: &Client) -> WindowTag {
+        let name =
+            if enabled(Rule::ProxyReceiptsBelongToTheirUser) { client.user_name() } else { b"" };
+        self.user.take_if(|(known, _)| **known != *name);
+        let (_, user) = *self.user.get_or_insert_with(|| {
+            let hash = Sha256::digest(name);
+            (name.into(), hash.first_chunk().map_or(0, |bytes| u64::from_le_bytes(*bytes)))
+        });
+        let session = ProxySession { user, nonce: id.nonce };
+        WindowTag { session, epoch: id.epoch, first: id.first, stamp: id.stamp }
+    }
+
+    /// Examines the request that follows `gathered` unanswered ones. Returns its reply if it must not
+    /// run. `EXEC` needs [`ProxyLink::replay_exec`] instead.
+    pub fn on_request(
+        &mut self,
+        spec: &Spec,
+        gathered: usize,
+        client: &Client,
+        is_queued: bool,
+    ) -> Option<&[u8]> {
+        let number = self.next.saturating_add(gathered as u64);
+        self.is_changed |= spec.data().is_none() && spec.callee().is_none();
+        if matches!(spec.run, Run::Control(Control::Multi)) && !is_queued {
+            self.queue_since = number;
+        }
+        if is_queued || !self.is_in_doubt(number) {
+            return None;
+        }
+        let tables = match spec.writes_other_tables() {
+            true => TableIndex::all().collect(),
+            false => TableSet::from_iter([client.table]),
+        };
+        let effect = CommandEffect::of(spec);
+        let answer = self.replay(number, effect, tables)?;
+        // The lost node has published the script's messages, or nobody will.
+        Some(split_answer(answer).0)
+    }
+
+    /// Returns the answer of the next request, an `EXEC` of `queue`, if its atomic part must not run.
+    pub fn replay_exec(&mut self, queue: &Queue, mut table: TableIndex) -> Option<&[u8]> {
+        let (mut tables, mut writes) = (TableSet::default(), false);
+        for (spec, argv) in queue.commands().filter(|_| self.is_in_doubt(self.next)) {
+            if spec.has(SELECTS_TABLE) {
+                table = table_index(argv.get(1)).unwrap_or(table);
+            }
+            if spec.may_write() && (spec.data().is_some() || spec.callee().is_some()) {
+                writes = true;
+                match spec.writes_other_tables() {
+                    true => tables = TableIndex::all().collect(),
+                    false => tables.insert(table),
+                }
+            }
+        }
+        if !writes && self.is_in_doubt(self.next) {
+            // No receipt shows whether the commands after the commit have run.
+            self.replayed.insert(self.next);
+        }
+        writes.then(|| self.replay(self.next, CommandEffect::Write, tables))?
+    }
+
+    /// Returns the reply to a command that `EXEC` runs after its commit, if it may have run already.
+    pub fn replay_step(&self, spec: &Spec) -> Option<&'static [u8]> {
+        self.replayed.contains(&self.next).then(|| unreceipted(CommandEffect::of(spec)))?
+    }
+
+    /// Returns whether a request may have run on an earlier connection.
+    pub fn is_in_doubt(&self, number: u64) -> bool {
+        self.window.recovered.as_ref().is_some_and(|recovered| number < recovered.end)
+    }
+
+    fn replay(&mut self, number: u64, effect: CommandEffect, tables: TableSet) -> Option<&[u8]> {
+        let recovered = self.window.recovered.as_ref()?;
+        let answer = match recovered.answers.get(&number) {
+            _ if effect != CommandEffect::Write => unreceipted(effect)?,
+            Some(answer) => answer,
+            None if !tables.iter().all(|table| recovered.proved.contains(table)) => IN_DOUBT,
+            None if recovered.overtaken.contains(&number) => OVERTAKEN,
+            None => return None,
+        };
+        self.replayed.insert(number);
+        Some(answer)
+    }
+
+    /// Examines the reply to the request that follows `position` unanswered ones.
+    #[inline]
+    pub fn on_reply(&mut self, position: usize, reply: &[u8]) {
+        if reply.first() != Some(&b'-') || self.failure.is_some() {
+            return;
+        }
+        let is_replayed = self.replayed.contains(&self.next.saturating_add(position as u64));
+        let may_retry =
+            self.window.kind != WindowKind::Requests || !self.window.is_final && !is_replayed;
+        if is_transient(reply) && may_retry {
+            self.failure = Some(ToProxy::Failed);
+        } else if self.window.kind == WindowKind::Setup {
+            self.failure = Some(ToProxy::Ended);
+        }
+    }
+
+    /// Makes the connection end with this message, before any further request runs.
+    pub fn fail(&mut self, message: ToProxy) {
+        self.failure.get_or_insert(message);
+    }
+
+    /// Returns the message with which the connection must end, if it must.
+    pub fn failure(&self) -> Option<&ToProxy> {
+        self.failure.as_ref()
+    }
+
+    /// Records that the next `count` requests have been answered.
+    pub fn advance(&mut self, count: usize) {
+        self.next = self.next.saturating_add(count as u64);
+    }
+
+    /// Records the client's new credentials, or `None` after `RESET`.
+    pub fn on_login(&mut self, credentials: Option<(&[u8], &[u8])>) {
+        let login = credentials.map(|(name, password)| request(&[b"AUTH", name, password]));
+        self.changes.login = Some(login.unwrap_or_default());
+    }
+
+    /// Records that the client has joined or left a topic.
+    pub fn on_topic(&mut self, kind: TopicKind, name: &[u8], is_joined: bool) {
+        if self.window.kind != WindowKind::Setup {
+            self.changes.topics.push((kind, ByteBuf::from(name), is_joined));
+        }
+    }
+
+    /// Returns whether the user has changed since the last progress.
+    pub fn has_new_login(&self) -> bool {
+        self.changes.login.is_some()
+    }
+
+    /// Returns the report on the requests that have been answered. The caller completes the flags that
+    /// `client` and its open transaction do not give.
+    pub fn progress(&mut self, client: &Client, queue: Option<&Queue>) -> Progress {
+        self.reported = self.next;
+        // `CLIENT REPLY SKIP` ends with any command.
+        let changes = (self.is_changed || self.has_skip()).then(|| {
+            let settings = settings_of(client);
+            let is_new = settings != self.settings;
+            self.settings.clone_from(&settings);
+            let changes = std::mem::take(&mut self.changes);
+            Box::new(StateChanges {
+                settings: is_new.then_some(settings),
+                has_no_topics: !client.topics.any(),
+                ..changes
+            })
+        });
+        self.is_changed = false;
+        Progress {
+            next: self.next,
+            queue: queue.map(|queue| {
+                queue.check().map_or(OpenQueue::Aborted, |()| OpenQueue::Since(self.queue_since))
+            }),
+            is_watching: false,
+            is_listening: client.topics.any() || client.tracking.is_on || client.monitor,
+            is_bound: client.tracking.redirect.is_some() || client.is_writable,
+            changes,
+        }
+    }
+
+    fn has_skip(&self) -> bool {
+        self.settings.last().is_some_and(|last| last.ends_with(b"\nSKIP\r\n"))
+    }
+}
+
+/// Returns the reply to a command that leaves no receipt and may have run, unless it may run again.
+fn unreceipted(effect: CommandEffect) -> Option<&'static [u8]> {
+    match effect {
+        _ if !enabled(Rule::EffectsWithoutReceiptsAreNotRepeated) => None,
+        CommandEffect::Publish => Some(NO_RECEIVERS),
+        CommandEffect::Administration => Some(IN_DOUBT),
+        CommandEffect::Repeatable | CommandEffect::Write => None,
+    }
+}
+
+fn request(words: &[&[u8]]) -> ByteBuf {
+    let mut request = Vec::new();
+    encode_request(words, &mut request);
+    request.into()
+}
+
+/// Returns the requests that give a new connection the client's settings. A change of the reply mode
+/// comes last, because it applies to the next command.
+fn settings_of(client: &Client) -> Vec<ByteBuf> {
+    let (table, tracking) = (client.table.to_string(), &client.tracking);
+    let mut track: Vec<&[u8]> = vec![b"CLIENT", b"TRACKING", b"ON"];
+    let options: [(bool, &[u8]); 4] = [
+        (tracking.is_broadcast, b"BCAST"),
+        (tracking.opts_in, b"OPTIN"),
+        (tracking.opts_out, b"OPTOUT"),
+        (tracking.no_loop, b"NOLOOP"),
+    ];
+    track.extend(options.into_iter().filter(|(is_set, _)| *is_set).map(|(_, option)| option));
+    track.extend(tracking.prefixes.iter().flat_map(|prefix| [&b"PREFIX"[..], prefix]));
+    let caching: &[u8] = if tracking.caching == Some(true) { b"YES" } else { b"NO" };
+    let settings: [(bool, &[&[u8]]); 11] = [
+        (client.resp3, &[b"HELLO", b"3"]),
+        (client.table != TableIndex::default(), &[b"SELECT", table.as_bytes()]),
+        // `HELLO` needs no permission, and may have set the name.
+        (
+            !client.name.is_empty(),
+            &[b"HELLO", if client.resp3 { b"3" } else { b"2" }, b"SETNAME", client.name.as_bytes()],
+        ),
+        (
+            !client.lib_name.is_empty(),
+            &[b"CLIENT", b"SETINFO", b"LIB-NAME", client.lib_name.as_bytes()],
+        ),
+        (
+            !client.lib_ver.is_empty(),
+            &[b"CLIENT", b"SETINFO", b"LIB-VER", client.lib_ver.as_bytes()],
+        ),
+        (client.no_evict, &[b"CLIENT", b"NO-EVICT", b"ON"]),
+        (tracking.is_on, &track),
+        (tracking.caching.is_some(), &[b"CLIENT", b"CACHING", caching]),
+        (client.monitor, &[b"MONITOR"]),
+        (client.reply_mode == ReplyMode::Off, &[b"CLIENT", b"REPLY", b"OFF"]),
+        (client.reply_mode == ReplyMode::SkipNext, &[b"CLIENT", b"REPLY", b"SKIP"]),
+    ];
+    settings.into_iter().filter(|(is_set, _)| *is_set).map(|(_, words)| request(words)).collect()
+}

@@ -1,0 +1,207 @@
+//! The task of one client: it moves bytes between two sockets and a [`Relay`].
+
+use super::Proxy;
+use super::upstream::{Written, connect, poll_read};
+use crate::net::credentials::random;
+use crate::net::listen::{SocketAddr, TcpStream};
+use futures::future::{FutureExt, LocalBoxFuture};
+use quorate_proxy::protocol::SILENCE_MS;
+use quorate_proxy::relay::{Relay, RelayStep};
+use quorate_transport::stream::{Reader, Stream, Writer};
+use std::future::poll_fn;
+use std::io;
+use std::pin::Pin;
+use std::task::{Context, Poll};
+use std::time::Duration;
+use tokio::time::{Sleep, sleep, timeout};
+
+/// The time for which a closing connection waits for its client to read the last replies and close.
+const LINGER: Duration = Duration::from_secs(5);
+
+/// The connection to a node.
+enum Upstream {
+    None,
+    Connecting(LocalBoxFuture<'static, io::Result<(Reader, Writer)>>),
+    Open(Reader, Writer, Written),
+}
+
+struct ClientTask<'a> {
+    proxy: &'a Proxy,
+    relay: Relay,
+    reader: Reader,
+    writer: Writer,
+    written: Written,
+    upstream: Upstream,
+    timer: Pin<Box<Sleep>>,
+    /// The time for which `timer` is set, if it is.
+    timer_due: Option<u64>,
+    /// The bytes that this client adds to the proxy's memory.
+    charged: usize,
+}
+
+/// Serves a client until it disconnects, or no node can continue.
+pub(super) async fn serve(socket: TcpStream, address: SocketAddr, proxy: &Proxy) -> io::Result<()> {
+    // A Unix socket has no such option.
+    let _ = socket.set_nodelay(true);
+    let (reader, writer) = Stream::Plain(socket).split();
+    let name = if address.port() == 0 { "unix".to_owned() } else { address.to_string() };
+    let mut task = ClientTask {
+        proxy,
+        relay: Relay::new(name, u64::from_le_bytes(random()?)),
+        reader,
+        writer,
+        written: Written::default(),
+        upstream: Upstream::None,
+        timer: Box::pin(sleep(Duration::ZERO)),
+        timer_due: None,
+        charged: 0,
+    };
+    poll_fn(|context| task.poll(context)).await?;
+    task.upstream = Upstream::None;
+    timeout(LINGER, task.linger()).await?
+}
+
+impl ClientTask<'_> {
+    /// Moves bytes until nothing is ready. Completes when the connection must close.
+    fn poll(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let now = self.proxy.now();
+        if self.timer_due.is_some_and(|due| now > due + SILENCE_MS / 2) {
+            self.relay.on_pause(now);
+        }
+        loop {
+            let has_read = self.read_client(now, context)? | self.read_node(now, context);
+            self.charge();
+            let Proxy { directory, counts, settings, .. } = self.proxy;
+            let step =
+                self.relay.advance(&mut directory.borrow_mut(), &mut counts.borrow_mut(), now);
+            let is_new = step != RelayStep::Wait;
+            match step {
+                RelayStep::Wait => {}
+                RelayStep::Connect(node) => {
+                    self.upstream =
+                        Upstream::Connecting(connect(node, settings.tls.clone()).boxed_local())
+                }
+                RelayStep::Disconnect => self.upstream = Upstream::None,
+                RelayStep::Close => return Poll::Ready(Ok(())),
+            }
+            let wanted = (self.relay.wants_requests(), self.relay.wants_replies());
+            let is_lost = self.write_node(now, context);
+            let _ = self.written.poll(&self.writer, &mut self.relay.to_client, context)?;
+            let is_unblocked = wanted != (self.relay.wants_requests(), self.relay.wants_replies());
+            if !has_read && !is_new && !is_lost && !is_unblocked && !self.set_timer(now, context) {
+                return Poll::Pending;
+            }
+        }
+    }
+
+    /// Returns whether there was input.
+    fn read_client(&mut self, now: u64, context: &mut Context<'_>) -> io::Result<bool> {
+        if !self.relay.wants_requests() {
+            return Ok(false);
+        }
+        let mut scratch = self.proxy.scratch.borrow_mut();
+        let Poll::Ready(bytes) = poll_read(&mut self.reader, &mut scratch, context)? else {
+            return Ok(false);
+        };
+        self.relay.on_client_input(bytes, now);
+        Ok(true)
+    }
+
+    /// Returns whether anything has happened.
+    fn read_node(&mut self, now: u64, context: &mut Context<'_>) -> bool {
+        let mut scratch = self.proxy.scratch.borrow_mut();
+        let read = match &mut self.upstream {
+            Upstream::Connecting(connecting) => match connecting.poll_unpin(context) {
+                Poll::Ready(Ok((reader, writer))) => {
+                    self.upstream = Upstream::Open(reader, writer, Written::default());
+                    return true;
+                }
+                polled => polled.map_ok(|_| &[][..]),
+            },
+            Upstream::Open(reader, ..) if self.relay.wants_replies() => {
+                poll_read(reader, &mut scratch, context)
+            }
+            _ => Poll::Pending,
+        };
+        match read {
+            Poll::Pending => return false,
+            Poll::Ready(Ok([]) | Err(_)) => self.lose_node(now),
+            Poll::Ready(Ok(bytes)) => {
+                let Proxy { directory, counts, .. } = self.proxy;
+                self.relay.on_node_input(
+                    bytes,
+                    &mut directory.borrow_mut(),
+                    &mut counts.borrow_mut(),
+                    now,
+                );
+            }
+        }
+        true
+    }
+
+    /// Returns whether the connection has broken.
+    fn write_node(&mut self, now: u64, context: &mut Context<'_>) -> bool {
+        let Upstream::Open(_, writer, written) = &mut self.upstream else { return false };
+        let is_lost =
+            matches!(written.poll(writer, &mut self.relay.to_node, context), Poll::Ready(Err(_)));
+        if is_lost {
+            self.lose_node(now);
+        }
+        is_lost
+    }
+
+    fn lose_node(&mut self, now: u64) {
+        let Proxy { directory, counts, .. } = self.proxy;
+        self.upstream = Upstream::None;
+        self.relay.on_node_lost(&mut directory.borrow_mut(), &mut counts.borrow_mut(), now);
+    }
+
+    /// Arms the timer, unless it is armed already or not needed. Returns whether it has just expired.
+    fn set_timer(&mut self, now: u64, context: &mut Context<'_>) -> bool {
+        if let Some(due) =
+            self.relay.deadline(now).filter(|due| self.timer_due.is_none_or(|set| *due < set))
+        {
+            self.timer.as_mut().reset(self.proxy.started + Duration::from_millis(due));
+            self.timer_due = Some(due);
+        }
+        let has_expired = self.timer_due.is_some() && self.timer.poll_unpin(context).is_ready();
+        self.timer_due.take_if(|_| has_expired).is_some()
+    }
+
+    /// Updates the proxy's memory. While that exceeds its limit, a client that grows beyond an equal
+    /// share is disconnected.
+    fn charge(&mut self) {
+        let (Proxy { memory, clients, settings, .. }, own) = (self.proxy, self.relay.memory());
+        let (total, has_grown) = (memory.get() - self.charged + own, own > self.charged);
+        memory.set(total);
+        self.charged = own;
+        if has_grown
+            && total > settings.memory_max
+            && own > settings.memory_max / clients.get().max(1)
+        {
+            log::warn!(target: "proxy", "disconnecting a client with {own} bytes of buffers: the total exceeds --max-memory");
+            self.relay.on_exhausted();
+            self.written = Written::default();
+        }
+    }
+
+    /// Writes the last replies, and waits for the client to close. Closing with unread input would
+    /// reset the connection, and the client could lose those replies.
+    async fn linger(&mut self) -> io::Result<()> {
+        poll_fn(|context| self.written.poll(&self.writer, &mut self.relay.to_client, context))
+            .await?;
+        self.writer.close();
+        let mut discard = |context: &mut Context<'_>| {
+            poll_read(&mut self.reader, &mut self.proxy.scratch.borrow_mut(), context)
+                .map_ok(<[u8]>::len)
+        };
+        while poll_fn(&mut discard).await? > 0 {}
+        Ok(())
+    }
+}
+
+impl Drop for ClientTask<'_> {
+    fn drop(&mut self) {
+        self.proxy.memory.set(self.proxy.memory.get() - self.charged);
+    }
+}

@@ -1,0 +1,599 @@
+//! Clients of `quorate proxy`, whose node fails.
+//!
+//! In most stories node 1 leads, so the proxy sends its clients there.
+
+use super::long_scripts::{eval, start};
+use super::splits::{HIGH, LOW, merge, split};
+use crate::connection::Connection;
+use crate::plan::{CLIENT_PORT, CLIENTS};
+use crate::scripted::{
+    Client, Cluster, IN_MEMORY, LinkKind, Rule, Setup, TIMEOUT, ms, seconds, show,
+};
+use fastrand::Rng;
+use quorate_base::ids::Millis;
+use quorate_base::rules::use_small_limits;
+use quorate_batch::tag::encode;
+use quorate_proxy::protocol::{DoubtfulWindow, ToNode, WindowHeader, WindowId};
+use std::cell::Cell;
+use std::rc::Rc;
+
+fn setup() -> Setup {
+    Setup::new().with("partitions: 1")
+}
+
+/// Starts the proxy, and returns a client whose connection leads to node 1.
+fn begin(cluster: &Cluster) -> Client {
+    cluster.start_proxy(&[1]);
+    client_at(cluster, 1)
+}
+
+fn client_at(cluster: &Cluster, node: u16) -> Client {
+    cluster.wait_for("the proxy chooses the node", TIMEOUT, || {
+        let mut client = cluster.connect_to_proxy();
+        (node_of(&mut client) == node).then_some(client)
+    })
+}
+
+fn node_of(client: &mut Client) -> u16 {
+    client.info("node_id").parse().unwrap()
+}
+
+/// Sends commands, and lets node 1 execute them. The replies do not arrive.
+fn send_unanswered(cluster: &Cluster, client: &mut Client, lines: &[impl AsRef<str>]) {
+    cluster.hold_replies(1);
+    client.send_all(lines);
+    assert_eq!(client.reply_within(ms(200)), None);
+}
+
+fn replies(client: &mut Client, count: usize) -> String {
+    Vec::from_iter((0..count).map(|_| client.reply())).join(" ")
+}
+
+#[test]
+fn writes_return_their_replies_after_any_failure_of_their_node() {
+    let failures: [fn(&Cluster); 5] = [
+        |cluster| cluster.kill(1),
+        |cluster| cluster.pause(1),
+        |cluster| cluster.isolate(&[1]),
+        |cluster| cluster.stop(1),
+        // The node is healthy, and cut off only from the proxy.
+        |_| {},
+    ];
+    for fail in failures {
+        setup().detects(Rule::ProxiedWritesHaveReceipts).run(|cluster| {
+            let mut client = begin(cluster);
+            assert_eq!(client.call("RPUSH jobs a b c"), "3");
+            send_unanswered(
+                cluster,
+                &mut client,
+                &["INCR n", "LPOP jobs", "INCR n", "GET n", "LLEN jobs"],
+            );
+            let failed_at = cluster.now();
+            fail(cluster);
+            assert_eq!(replies(&mut client, 5), r#"1 "a" 2 "2" 2"#);
+            assert!(cluster.now() - failed_at < seconds(2));
+            assert_eq!(client.pipeline(&["GET n", "LLEN jobs"]), ["\"2\"", "2"]);
+            assert_eq!(cluster.proxy_metric("recovered_writes_total"), 3);
+        });
+    }
+}
+
+#[test]
+fn client_of_a_node_that_is_cut_off_moves_before_any_timeout_of_its_library() {
+    setup().run(|cluster| {
+        let mut client = begin(cluster);
+        cluster.isolate(&[1]);
+        let failed_at = cluster.now();
+        assert_eq!(client.call("INCR n"), "1");
+        assert!(cluster.now() - failed_at < seconds(2));
+        cluster.heal();
+        cluster.advance(seconds(3));
+        assert_eq!(client.call("GET n"), "\"1\"");
+    });
+}
+
+#[test]
+fn transactions_scripts_and_blocking_pops_run_once() {
+    let script = "EVAL redis.call('PUBLISH','news','x')return(redis.call('INCR','n')) 1 n";
+    let cases: [(&[&str], &str, usize); 7] = [
+        (&["MULTI", "INCR n", "LPOP jobs", "EXEC"], r#"OK QUEUED QUEUED [1 "a"]"#, 0),
+        (&["MULTI", "INCR n", "PUBLISH news x", "EXEC"], "OK QUEUED QUEUED [1 0]", 1),
+        (&["WATCH n", "MULTI", "INCR n", "EXEC"], "OK OK QUEUED [1]", 0),
+        (&[script, "LPOP jobs"], r#"1 "a""#, 1),
+        (&["EVAL return(redis.call('PUBLISH','news','x')) 0", "INCR n"], "1 1", 1),
+        (&["BLPOP jobs 0", "INCR n"], r#"["jobs" "a"] 1"#, 0),
+        (&["SELECT 1", "INCR n", "MOVE n 0", "SELECT 0"], "OK 1 1 OK", 0),
+    ];
+    for (lines, expected, messages) in cases {
+        setup().run(|cluster| {
+            let (mut client, mut subscriber) = (begin(cluster), cluster.connect(2));
+            assert_eq!(client.call("RPUSH jobs a b"), "2");
+            subscriber.call("SUBSCRIBE news");
+            send_unanswered(cluster, &mut client, lines);
+            cluster.kill(1);
+            assert_eq!(replies(&mut client, lines.len()), expected);
+            assert_eq!(client.call("GET n"), "\"1\"");
+            assert_eq!(std::iter::from_fn(|| subscriber.reply_within(ms(100))).count(), messages);
+        });
+    }
+}
+
+#[test]
+fn long_script_runs_once() {
+    setup().detects(Rule::LongScriptsHaveReceipts).run(|cluster| {
+        let mut client = begin(cluster);
+        cluster.hold_replies(1);
+        client.send_words(&eval("work(40) return r('INCR', 'n')", &["n"]));
+        cluster.wait_for("the commit", ms(600), || {
+            (cluster.call(2, "GET n") == "\"1\"").then_some(())
+        });
+        cluster.kill(1);
+        assert_eq!(client.reply(), "1");
+        assert_eq!(client.call("GET n"), "\"1\"");
+    });
+}
+
+#[test]
+fn requests_across_partitions_run_once_even_if_their_partitions_are_merged_meanwhile() {
+    let add =
+        format!("EVAL redis.call('INCR',KEYS[1])return(redis.call('INCR',KEYS[2])) 2 {LOW} {HIGH}");
+    let cases = [
+        (
+            format!("MULTI|INCR {LOW}|INCRBY {HIGH} 5|EXEC"),
+            "OK QUEUED QUEUED [2 15]",
+            r#"["2" "15"]"#,
+        ),
+        (format!("DEL {LOW} {HIGH} missing"), "2", "[nil nil]"),
+        (format!("RENAME {LOW} {HIGH}"), "OK", r#"[nil "1"]"#),
+        (format!("{add}|{add}"), "11 12", r#"["3" "12"]"#),
+        (format!("MULTI|{add}|GET {LOW}|EXEC"), r#"OK QUEUED QUEUED [11 "2"]"#, r#"["2" "11"]"#),
+    ];
+    for (lines, expected, values) in &cases {
+        Setup::elastic().detects(Rule::ProxiedTransactionsHaveReceipts).run(|cluster| {
+            split(cluster);
+            let (mut client, lines) = (begin(cluster), Vec::from_iter(lines.split('|')));
+            assert_eq!(client.call(&format!("MSET {LOW} 1 {HIGH} 10")), "OK");
+            cluster.lose_proxied_replies(1);
+            client.send_all(&lines);
+            assert_eq!(client.reply_within(ms(200)), None);
+            cluster.pause_proxy(|| merge(cluster));
+            assert_eq!(replies(&mut client, lines.len()), *expected);
+            assert_eq!(client.call(&format!("MGET {LOW} {HIGH}")), *values);
+        });
+    }
+}
+
+/// The participants have logged their prepares, and the Coordinator has died without their votes.
+#[test]
+fn fence_waits_for_the_outcome_of_a_prepared_transaction() {
+    Setup::new().with("partitions: 15").detects(Rule::FencesWaitForIntents).run(|cluster| {
+        let mut keys = cluster.keys_on(3, "key", 40);
+        keys.sort_by_cached_key(|key| cluster.partition_of(key));
+        keys.dedup_by_key(|key| cluster.partition_of(key));
+        let increments = keys.iter().map(|key| format!("INCR {key}"));
+        let lines =
+            Vec::from_iter(["MULTI".into()].into_iter().chain(increments).chain(["EXEC".into()]));
+        let mut client = begin(cluster);
+        [2, 3].into_iter().for_each(|id| cluster.stall(id, 1, LinkKind::Data));
+        send_unanswered(cluster, &mut client, &lines);
+        cluster.kill(1);
+        assert!(replies(&mut client, lines.len()).ends_with("QUEUED [1 1 1 1 1]"));
+    });
+}
+
+#[test]
+fn blocked_client_gets_the_element_that_its_lost_node_popped() {
+    for (command, expected) in
+        [("BRPOP jobs 0", r#"["jobs" "a"]"#), ("BLMOVE jobs other RIGHT LEFT 0", "\"a\"")]
+    {
+        Setup::new().with("partitions: 3").run(|cluster| {
+            let mut worker = begin(cluster);
+            worker.send(command);
+            // Another client's receipts expire meanwhile.
+            assert_eq!(cluster.connect_to_proxy().call("DEL jobs other"), "0");
+            cluster.advance(seconds(2));
+            assert_eq!(cluster.connect_to_proxy().pipeline(&["DEL jobs", "DEL other"]), ["0", "0"]);
+            (1..=3).for_each(|id| cluster.shift_clock(id, 70_000));
+            cluster.advance(seconds(1));
+            cluster.hold_replies(1);
+            assert_eq!(cluster.call(2, "LPUSH jobs a b"), "2");
+            cluster.advance(ms(100));
+            cluster.kill(1);
+            assert_eq!(worker.reply(), expected);
+            assert_eq!(worker.call("LLEN jobs"), "1");
+        });
+    }
+}
+
+#[test]
+fn blocked_client_keeps_waiting_and_keeps_its_timeout() {
+    setup().run(|cluster| {
+        let (mut worker, mut timed) = (begin(cluster), client_at(cluster, 1));
+        let sent_at = cluster.now();
+        worker.send("BRPOP jobs 0");
+        timed.send("BRPOP other 4");
+        cluster.advance(seconds(2));
+        cluster.kill(1);
+        assert_eq!(timed.reply(), "nil");
+        assert!((ms(3_990)..ms(4_200)).contains(&(cluster.now() - sent_at)));
+        assert_eq!(cluster.call(2, "LPUSH jobs a"), "1");
+        assert_eq!(worker.reply(), r#"["jobs" "a"]"#);
+    });
+}
+
+#[track_caller]
+fn assert_late_request_is_rejected(cluster: &Cluster, key: &str) {
+    cluster.heal();
+    cluster.advance(seconds(1));
+    assert_eq!(cluster.call(1, &format!("GET {key}")), "\"1\"");
+}
+
+#[test]
+fn request_that_the_proxy_has_given_up_never_runs() {
+    setup().detects(Rule::FencedWindowsAreRejected).run(|cluster| {
+        let mut client = begin(cluster);
+        cluster.hold_requests(1);
+        assert_eq!(client.call("INCR n"), "1");
+        assert_late_request_is_rejected(cluster, "n");
+    });
+    Setup::new().with("partitions: 3").detects(Rule::FencedWindowsAreRejected).run(|cluster| {
+        let (mut client, keys) = (begin(cluster), cluster.keys_everywhere("key"));
+        cluster.hold_requests(1);
+        assert_eq!(
+            client.exec(&Vec::from_iter(keys.iter().map(|key| format!("INCR {key}")))),
+            "[1 1 1]"
+        );
+        assert_late_request_is_rejected(cluster, &keys[0]);
+    });
+}
+
+#[test]
+fn fence_holds_after_a_split() {
+    Setup::elastic().detects(Rule::ChildrenInheritFences).run(|cluster| {
+        let mut client = begin(cluster);
+        cluster.delay_proxied_requests(1);
+        assert_eq!(client.call(&format!("INCR {LOW}")), "1");
+        split(cluster);
+        assert_late_request_is_rejected(cluster, LOW);
+    });
+}
+
+#[test]
+fn fence_holds_after_it_has_expired_and_older_clients_continue() {
+    setup().detects(Rule::ExpiredFencesRaiseTheFloor).run(|cluster| {
+        cluster.start_proxy(&[1]);
+        let mut older = client_at(cluster, 1);
+        assert_eq!(older.call("INCR other"), "1");
+        let mut client = client_at(cluster, 1);
+        cluster.delay_proxied_requests(1);
+        assert_eq!(client.call("INCR n"), "1");
+        (1..=3).for_each(|id| cluster.shift_clock(id, 700_000));
+        cluster.wait_for("the fence expires", TIMEOUT, || {
+            cluster.call(1, "INCR tick");
+            (cluster.metric(1, "receipt_bytes") == 0).then_some(())
+        });
+        assert_late_request_is_rejected(cluster, "n");
+        assert_eq!(older.call("INCR other"), "2");
+    });
+}
+
+#[test]
+fn write_that_waits_for_a_lock_is_fenced_too() {
+    setup().detects(Rule::LockWaitersCheckTheFence).run(|cluster| {
+        let mut client = begin(cluster);
+        let mut script = start(cluster, 2, "r('GET', 'n') work(1500) return 0", &["n"]);
+        send_unanswered(cluster, &mut client, &["INCR n"]);
+        assert_eq!(script.reply_within(ms(1_000)), None);
+        assert_eq!(client.reply(), "1");
+        assert_eq!(client.call("GET n"), "\"1\"");
+    });
+}
+
+/// `WAIT` puts the commands around it into different log entries.
+#[test]
+fn repeated_command_does_not_see_a_later_write_of_its_pipeline() {
+    let cases = [
+        (["GET n", "WAIT 0 0", "INCR n"], setup().detects(Rule::WindowsEndBeforeConflictingWrites)),
+        (["RPOP q", "WAIT 0 0", "LPUSH q x"], setup().detects(Rule::ProxiedNoOpsHaveReceipts)),
+    ];
+    for (lines, setup) in cases {
+        setup.run(|cluster| {
+            let mut client = begin(cluster);
+            send_unanswered(cluster, &mut client, &lines);
+            cluster.kill(1);
+            assert_eq!(client.reply(), "nil");
+            client.reply();
+            assert_eq!(client.reply(), "1");
+        });
+    }
+}
+
+#[test]
+fn commands_without_receipts_are_not_repeated() {
+    setup().detects(Rule::EffectsWithoutReceiptsAreNotRepeated).run(|cluster| {
+        let (mut client, mut subscriber) = (begin(cluster), cluster.connect(2));
+        subscriber.call("SUBSCRIBE news");
+        send_unanswered(cluster, &mut client, &["PUBLISH news x", "FLUSHALL"]);
+        assert_eq!(cluster.call(2, "SET later 1"), "OK");
+        cluster.kill(1);
+        assert_eq!(client.reply(), "0");
+        assert!(client.reply().starts_with("-UNKNOWN"));
+        assert_eq!(client.call("GET later"), "\"1\"");
+        assert_eq!(std::iter::from_fn(|| subscriber.reply_within(ms(100))).count(), 1);
+    });
+}
+
+#[test]
+fn write_without_a_log_is_unknown_and_not_repeated() {
+    Setup::new().with("partitions: 3").class(IN_MEMORY).run(|cluster| {
+        let (mut client, key) = (begin(cluster), cluster.key_on(2, "key"));
+        send_unanswered(cluster, &mut client, &[format!("INCR {key}")]);
+        assert!(client.reply().starts_with("-UNKNOWN"));
+        assert_eq!(cluster.call(2, &format!("GET {key}")), "\"1\"");
+    });
+}
+
+#[test]
+fn write_whose_receipt_was_displaced_is_unknown_and_not_repeated() {
+    setup().detects(Rule::ExpiredReceiptsProveNothing).run(|cluster| {
+        use_small_limits();
+        let (mut client, mut other) = (begin(cluster), client_at(cluster, 1));
+        assert_eq!(other.call(&format!("SET big {}", "x".repeat(300_000))), "OK");
+        send_unanswered(cluster, &mut client, &["INCR n"]);
+        other.send("GETDEL big");
+        cluster.advance(ms(100));
+        cluster.kill(1);
+        assert!(client.reply().starts_with("-UNKNOWN"));
+        assert_eq!(client.call("GET n"), "\"1\"");
+    });
+}
+
+#[test]
+fn state_of_a_connection_is_restored() {
+    setup().run(|cluster| {
+        assert_eq!(cluster.call(1, "ACL SETUSER ann on >secret ~* &* +@all"), "OK");
+        let (mut client, mut aborted, mut silent) =
+            (begin(cluster), client_at(cluster, 1), client_at(cluster, 1));
+        client.pipeline(&["HELLO 3 AUTH ann secret SETNAME worker", "SELECT 2", "MULTI", "INCR n"]);
+        assert_eq!(client.call("INCR n"), "QUEUED");
+        aborted.pipeline(&["MULTI", "INCR other", "NOSUCH"]);
+        silent.send_all(&["CLIENT REPLY OFF", "INCR quiet"]);
+        cluster.advance(ms(50));
+        cluster.kill(1);
+        assert_eq!(client.pipeline(&["INCR n", "EXEC"]), ["QUEUED", "[1 2 3]"]);
+        let info = client.call("CLIENT INFO");
+        ["name=worker", "db=2", "user=ann", "resp=3"]
+            .iter()
+            .for_each(|field| assert!(info.contains(field), "{info}"));
+        assert!(aborted.call("EXEC").starts_with("-EXECABORT"));
+        silent.send_all(&["INCR quiet", "CLIENT REPLY ON", "GET quiet"]);
+        assert_eq!(replies(&mut silent, 2), r#"OK "2""#);
+    });
+}
+
+#[test]
+fn client_whose_password_has_changed_is_disconnected_at_a_failover() {
+    setup().run(|cluster| {
+        assert_eq!(cluster.call(1, "ACL SETUSER ann on >old ~* +@all"), "OK");
+        let mut client = begin(cluster);
+        assert_eq!(client.call("AUTH ann old"), "OK");
+        assert_eq!(cluster.call(1, "ACL SETUSER ann <old >new"), "OK");
+        cluster.kill(1);
+        assert!(client.call("INCR n").starts_with("-ERR a node was lost"));
+        assert_eq!(client.reply(), "(disconnected)");
+        assert_eq!(cluster.call(2, "GET n"), "nil");
+    });
+}
+
+#[test]
+fn watch_is_aborted_by_a_failover() {
+    setup().detects(Rule::LostWatchesAbort).run(|cluster| {
+        let mut client = begin(cluster);
+        assert_eq!(client.pipeline(&["WATCH n", "GET n"]), ["OK", "nil"]);
+        cluster.kill(1);
+        assert_eq!(cluster.call(2, "SET n 5"), "OK");
+        assert_eq!(client.call("PING"), "PONG");
+        assert_eq!(client.exec(&["SET n 1"]), "nil");
+        assert_eq!(client.exec(&["INCR n"]), "[6]");
+    });
+}
+
+#[test]
+fn subscriptions_are_restored_and_caches_are_invalidated() {
+    setup().run(|cluster| {
+        let (mut subscriber, mut tracker) = (begin(cluster), client_at(cluster, 1));
+        subscriber.send_all(&["SUBSCRIBE a b", "PSUBSCRIBE p*", "UNSUBSCRIBE b"]);
+        replies(&mut subscriber, 4);
+        tracker.pipeline(&["HELLO 3", "CLIENT TRACKING ON", "GET n"]);
+        cluster.pause(1);
+        assert_eq!(tracker.reply(), r#"["invalidate" nil]"#);
+        cluster.kill(1);
+        cluster.advance(seconds(2));
+        let large = "x".repeat(100_000);
+        let published =
+            ["a", "b", "p1"].map(|channel| cluster.call(2, &format!("PUBLISH {channel} {large}")));
+        assert_eq!(published, ["1", "0", "1"]);
+        assert_eq!(subscriber.reply(), format!(r#"["message" "a" "{large}"]"#));
+        assert!(subscriber.reply().starts_with(r#"["pmessage" "p*" "p1""#));
+        assert_eq!(subscriber.call("PING"), r#"["pong" ""]"#);
+    });
+}
+
+#[test]
+fn clients_follow_the_leader() {
+    setup().run(|cluster| {
+        cluster.start_proxy(&[3]);
+        let mut client = cluster.connect_to_proxy();
+        assert_eq!(node_of(&mut client), 1);
+        assert_eq!(cluster.call(1, "CLUSTER TRANSFER 0 2"), "1");
+        cluster
+            .wait_for("the client moves", seconds(2), || (node_of(&mut client) == 2).then_some(()));
+        assert_eq!(cluster.proxy_metric("failovers_total"), 0);
+    });
+}
+
+#[test]
+fn client_gets_an_error_after_a_bounded_wait_without_a_quorum() {
+    setup().run(|cluster| {
+        let mut client = begin(cluster);
+        cluster.kill_all(&[2, 3]);
+        cluster.advance(seconds(1));
+        assert!(cluster.proxy_page("/readyz").starts_with("HTTP/1.1 503"));
+        let sent_at = cluster.now();
+        assert!(client.call("INCR n").starts_with("-CLUSTERDOWN"));
+        assert!((seconds(8)..seconds(17)).contains(&(cluster.now() - sent_at)));
+        cluster.start(2);
+        cluster.wait_for("the proxy is ready", TIMEOUT, || {
+            cluster.proxy_page("/readyz").starts_with("HTTP/1.1 200").then_some(())
+        });
+        assert_eq!(client.call("INCR n"), "1");
+        send_unanswered(cluster, &mut client, &["INCR n"]);
+        cluster.kill_all(&[1, 2]);
+        client.send("GET n");
+        assert!(client.reply().starts_with("-UNKNOWN"));
+        assert!(client.reply().starts_with("-CLUSTERDOWN the proxy reaches no node"));
+        assert_eq!(client.reply(), "(disconnected)");
+    });
+}
+
+#[test]
+fn connection_ends_as_it_would_on_a_node() {
+    setup().run(|cluster| {
+        let (mut quitting, mut killed, mut malformed) =
+            (begin(cluster), client_at(cluster, 1), client_at(cluster, 1));
+        assert_eq!(quitting.pipeline(&["INCR n", "QUIT", "INCR n"]), ["1", "OK", "(disconnected)"]);
+        assert_eq!(cluster.call(1, &format!("CLIENT KILL ID {}", killed.call("CLIENT ID"))), "1");
+        assert_eq!(killed.reply(), "(disconnected)");
+        assert!(
+            malformed
+                .call_words(&[&b"(proxy)"[..], &encode(&ToNode::Hello { client: None })])
+                .starts_with("-ERR unknown")
+        );
+        malformed.send("INCR n");
+        malformed.half_close();
+        assert_eq!(replies(&mut malformed, 2), "2 (disconnected)");
+        let mut blocked = client_at(cluster, 1);
+        blocked.send("BRPOP jobs 0");
+        cluster.advance(ms(50));
+        drop(blocked);
+        cluster.advance(seconds(1));
+        assert_eq!(
+            cluster.connect(2).pipeline(&["LPUSH jobs a", "WAIT 0 50", "LLEN jobs"])[2],
+            "1"
+        );
+    });
+}
+
+#[test]
+fn audit_log_names_the_client_and_the_proxy() {
+    setup().run(|cluster| {
+        assert_eq!(begin(cluster).call("FLUSHALL"), "OK");
+        assert!(cluster.call(2, "CLUSTER AUDIT 10").contains(" via "));
+    });
+}
+
+/// Both users speak the protocol themselves, and choose the same nonce.
+#[test]
+fn user_cannot_fence_the_requests_of_another() {
+    setup().detects(Rule::ProxyReceiptsBelongToTheirUser).run(|cluster| {
+        assert_eq!(cluster.call(1, "ACL SETUSER mallory on >secret ~* +@all"), "OK");
+        let layout = cluster.map(1).schema.layout();
+        let id = WindowId { nonce: 7, epoch: 5, stamp: Millis(1), first: 1, end: 2, layout };
+        let converse = |request: &str, last: Option<ToNode>| {
+            let mut client = cluster.connect(1);
+            for message in [
+                ToNode::Hello { client: None },
+                ToNode::Window(WindowHeader { id, ..WindowHeader::default() }),
+            ] {
+                client.send_words(&[&b"(proxy)"[..], &encode(&message)]);
+            }
+            client.send(request);
+            cluster.advance(ms(50));
+            last.iter().for_each(|message| client.send_words(&[&b"(proxy)"[..], &encode(message)]));
+            cluster.advance(ms(100));
+        };
+        let fence =
+            ToNode::Recover(DoubtfulWindow { id, changes_table: false, is_blocking: false });
+        converse("AUTH mallory secret", Some(fence.clone()));
+        converse("INCR n", Some(fence));
+        converse("INCR n", None);
+        assert_eq!(cluster.call(1, "GET n"), "\"1\"");
+    });
+}
+
+/// Starts a client that sends `lines` again and again. With `#` as the number of the round, their
+/// replies must be `expected`. Returns the number of completed rounds.
+pub(super) fn count(cluster: &Cluster, lines: &str, expected: &'static str) -> Rc<Cell<u64>> {
+    let (lines, rounds) = (lines.to_owned(), Rc::new(Cell::new(0)));
+    let completed = rounds.clone();
+    cluster.spawn(async move {
+        let mut connection = Connection::open(CLIENTS, CLIENT_PORT).await.unwrap();
+        // The scenario has finished when it drops its counter.
+        while Rc::strong_count(&rounds) > 1 {
+            let (round, mut replies) = ((rounds.get() + 1).to_string(), Vec::new());
+            for line in lines.replace('#', &round).split('|') {
+                connection.queue(&Vec::from_iter(line.split(' ')));
+            }
+            for _ in lines.split('|') {
+                replies.push(connection.reply().await.map(|reply| show(&reply)));
+            }
+            if Rc::strong_count(&rounds) > 1 {
+                let replies = Vec::from_iter(replies.into_iter().map(Result::unwrap));
+                assert_eq!(replies.join(" "), expected.replace('#', &round), "{lines}");
+            }
+            rounds.set(rounds.get() + 1);
+            tokio::time::sleep(ms(8)).await;
+        }
+    });
+    completed
+}
+
+#[track_caller]
+pub(super) fn await_rounds(cluster: &Cluster, counters: &[Rc<Cell<u64>>]) {
+    let before = Vec::from_iter(counters.iter().map(|rounds| rounds.get()));
+    let have_advanced = || counters.iter().zip(&before).all(|(now, before)| now.get() > before + 2);
+    cluster.wait_for("all clients continue", TIMEOUT, || have_advanced().then_some(()));
+}
+
+/// `QUORATE_SEED` chooses the faults too.
+#[test]
+fn busy_clients_see_no_failure_of_any_node() {
+    for partitions in ["partitions: 1", "partitions: 6"] {
+        Setup::new().with(partitions).run(|cluster| {
+            let mut rng = Rng::with_seed(
+                std::env::var("QUORATE_SEED").map_or(0, |seed| seed.parse().unwrap()),
+            );
+            cluster.start_proxy(&[1]);
+            let counters = [
+                ("INCR a", "#"),
+                ("INCR b|INCR c|GET b|SET d #|GET d", r##"# # "#" OK "#""##),
+                ("EVAL redis.call('LPUSH','q',ARGV[1])return(1) 1 q #", "1"),
+                ("BRPOP idle q 0", r##"["q" "#"]"##),
+                ("MULTI|INCR e|INCR f|INCR g|EXEC", "OK QUEUED QUEUED QUEUED [# # #]"),
+                ("EVAL redis.call('INCR','h')return(redis.call('INCR','i')) 1 h", "#"),
+                ("RPUSH from #|LMOVE from to LEFT RIGHT|RPOP from|LPOP to", r##"1 "#" nil "#""##),
+            ];
+            let counters = counters.map(|(lines, expected)| count(cluster, lines, expected));
+            for _ in 0..8 {
+                await_rounds(cluster, &counters);
+                cluster.advance(ms(rng.u64(..20)));
+                let node =
+                    cluster.leader_of("a", 1).filter(|_| rng.bool()).unwrap_or(rng.u16(1..=3));
+                match rng.u8(..6) {
+                    0 => cluster.kill(node),
+                    1 => cluster.stop(node),
+                    2 => cluster.pause(node),
+                    3 => cluster.isolate(&[node]),
+                    4 => cluster.hold_replies(node),
+                    _ => cluster.hold_requests(node),
+                }
+                cluster.advance(ms(50));
+                await_rounds(cluster, &counters);
+                cluster.heal();
+                cluster.resume(node);
+                cluster.start_all();
+                cluster.advance(seconds(1));
+            }
+        });
+    }
+}
