@@ -487,7 +487,13 @@ impl Client {
             let is_table_change = self.context.plan.workloads.contains(&Workload::Tables)
                 && !self.context.is_running()
                 && matches!(reply, Value::Error(error) if error.contains("the table is changing"));
-            let has_cause = is_contention || is_table_change || self.context.may_fail(self.node);
+            // Generated commands can multiply a collection, as `SORT k GET a GET b STORE k` does,
+            // until it exceeds the simulator's small limit on gathered elements.
+            let is_outgrown = self.context.plan.workloads.contains(&Workload::Commands)
+                && self.context.plan.has_small_limits
+                && matches!(reply, Value::Error(error) if error.contains("transaction is too large"));
+            let has_cause =
+                is_contention || is_table_change || is_outgrown || self.context.may_fail(self.node);
             let outcome = request.classify(reply);
             let outcome = outcome.filter(|it| has_cause || matches!(it, Outcome::Answered(_)));
             last = outcome.ok_or_else(|| Violation {
