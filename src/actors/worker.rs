@@ -62,6 +62,7 @@ use crate::actors::messages::report::SessionStats;
 use crate::actors::router::Router;
 use crate::actors::submission::SubmissionQueue;
 use crate::metrics::Counters;
+use quorate_proxy::protocol::PROBE_NAME;
 use quorate_base::archive::ClusterRole;
 use quorate_base::ids::{NodeId, PartitionId, TableIndex, TableSet};
 use quorate_base::partition_map::PartitionMap;
@@ -417,14 +418,17 @@ impl WorkerState {
     pub fn workload(&self) -> NodeWorkload {
         let (node, now) = (self.router.node, self.clock.now());
         let (log, slowest) = (self.slow.log(), self.slow.slowest((self.setup.clock)().wall));
-        let clients = self.clients.most_active(LISTED_MAX);
+        let [clients, proxies] =
+            [self.clients.most_active(LISTED_MAX), self.clients.using(PROBE_NAME, LISTED_MAX)]
+                .map(|all| all.iter().map(|client| client_summary(node, now, client)).collect());
         NodeWorkload {
             slow_threshold_us: self.slow.threshold(),
             slow_log: log.newest().take(LISTED_MAX).map(|call| slow_command(node, call)).collect(),
             slowest: slowest.iter().take(LISTED_MAX).map(|call| slow_command(node, call)).collect(),
             connected: self.clients.count() as u64,
             blocked: self.pauses.blocked() + self.blocked.waiting(),
-            clients: clients.iter().map(|client| client_summary(node, now, client)).collect(),
+            clients,
+            proxies,
             ..self.hot_keys.report(&self.setup.slot_map)
         }
     }

@@ -24,6 +24,7 @@ PARTITIONS = 60  # so that every node leads some keys
 TIMEOUT = 20.0
 PORTS = range(10_000, 65_000)
 PORT_BLOCK = 50
+LOOPBACK = "127.0.0.1"
 
 
 def crc16(data):
@@ -86,11 +87,56 @@ def free_ports(count):
     return list(itertools.islice(UNUSED_PORTS, count))
 
 
+class Network(contextlib.ExitStack):
+    """A network namespace for each node, and a bridge that joins them to this host. Needs root."""
+
+    def __init__(self):
+        super().__init__()
+        # The reserved port makes the names unique. The addresses are in the range for benchmarks.
+        (port,) = free_ports(1)
+        self.bridge, self.prefix = f"quorate{port}", f"198.18.{port // PORT_BLOCK % 256}"
+        self.hosts = [f"{self.prefix}.{node}" for node in range(1, NODES + 1)]
+
+    def __enter__(self):
+        with contextlib.ExitStack() as on_failure:
+            on_failure.callback(self.close)
+            self.ip(f"link add {self.bridge} up type bridge")
+            self.callback(self.ip, f"link delete {self.bridge}")
+            self.ip(f"address add {self.prefix}.254/24 dev {self.bridge}")
+            for node, host in enumerate(self.hosts, 1):
+                name = f"{self.bridge}-{node}"
+                self.ip(f"netns add {name}")
+                self.callback(self.ip, f"netns delete {name}")
+                self.ip(f"link add {name} up master {self.bridge} type veth peer name eth0 netns {name}")
+                self.ip(f"-netns {name} address add {host}/24 dev eth0")
+                for link in ("eth0", "lo"):
+                    self.ip(f"-netns {name} link set {link} up")
+            on_failure.pop_all()
+        return self
+
+    @staticmethod
+    def ip(arguments):
+        subprocess.run(["ip", *arguments.split()], check=True)
+
+    def enter(self, node):
+        """Returns the prefix of a command that runs in a node's namespace."""
+        return ["ip", "netns", "exec", f"{self.bridge}-{node}"]
+
+    @contextlib.contextmanager
+    def cutting(self, node):
+        """Drops all packets to and from a node."""
+        self.ip(f"link set {self.bridge}-{node} nomaster")
+        yield
+        self.ip(f"link set {self.bridge}-{node} master {self.bridge}")
+
+
 class Cluster:
     """Three nodes, addressed by id."""
 
     def __init__(self, directory, replicas, durability, sentinel=False, cluster_mode=False, extra="",
-                 partitions=PARTITIONS):
+                 partitions=PARTITIONS, network=None):
+        self.network = network
+        self.hosts = network.hosts if network else [LOOPBACK] * NODES
         ports = free_ports(3 * NODES)
         client, peer, web = ports[:NODES], ports[NODES : 2 * NODES], ports[2 * NODES :]
         self.sentinel_ports = free_ports(NODES * sentinel)
@@ -100,12 +146,14 @@ class Cluster:
             more = f", sentinel: {self.sentinel_ports[n]}" if sentinel else ""
             more += f", cluster_client: {self.cluster_ports[n]}" if cluster_mode else ""
             lines.append(
-                f"  - {{ id: {n + 1}, host: 127.0.0.1, "
+                f"  - {{ id: {n + 1}, host: {self.hosts[n]}, "
                 f"client: {client[n]}, peer: {peer[n]}, http: {web[n]}{more} }}"
             )
         kept = f"replicas: {replicas}, durability: {durability}"
         lines.append(f"defaults: {{ mode: strong, {kept} }}")
         lines.append(f'data: "{directory / "data"}"')
+        if network:
+            lines.append("insecure: true")
         if partitions:
             lines.append(f"partitions: {partitions}")
         self.directory = directory
@@ -121,6 +169,7 @@ class Cluster:
         binary = os.environ.get("QUORATE_BINARY")
         assert binary, "QUORATE_BINARY must name the binary to test"
         args = [os.path.abspath(binary), "--role", "node", "--id", str(node)]
+        args[:0] = self.network.enter(node) if self.network else []
         with (self.directory / f"node-{node}.log").open("ab") as log:
             self.processes[node] = subprocess.Popen(args, stdout=log, stderr=log, cwd=self.directory)
 
@@ -133,14 +182,14 @@ class Cluster:
     def wait_ready(self):
         """Waits until every running node can serve all keys."""
         for node, process in self.processes.items():
-            wait_ready(process, self.http_ports[node - 1])
+            wait_ready(process, self.http_ports[node - 1], self.hosts[node - 1])
 
     def leads(self, node):
         """Returns the partitions that a node reports leading."""
         return self.status(node)["nodes"][node - 1]["partitions_led"]
 
     def status(self, node):
-        connection = http.client.HTTPConnection("127.0.0.1", self.http_ports[node - 1], TIMEOUT)
+        connection = http.client.HTTPConnection(self.hosts[node - 1], self.http_ports[node - 1], TIMEOUT)
         with contextlib.closing(connection):
             connection.request("GET", "/status")
             return json.load(connection.getresponse())
@@ -170,10 +219,26 @@ class Cluster:
                 is_over.set()
             changes.result()
 
+    @contextlib.contextmanager
+    def proxy(self):
+        """Yields the port of a proxy that is given only node 1."""
+        (port,), log = free_ports(1), self.directory / "node-proxy.log"
+        url = f"redis://{self.hosts[0]}:{self.client_ports[0]}"
+        command = [os.environ["QUORATE_BINARY"], "proxy", "--url", url, "--listen", f"{LOOPBACK}:{port}"]
+        with log.open("ab") as output, subprocess.Popen(command, stdout=output, stderr=output) as process:
+            try:
+                while is_free(port):
+                    assert process.poll() is None, "the proxy exited"
+                    time.sleep(0.01)
+                yield port
+            finally:
+                process.terminate()
+        assert process.returncode == 0
+
     def connect(self, node, **options):
         """Returns a redis-py client that does not hide errors by retrying."""
         return redis.Redis(
-            host="127.0.0.1", port=self.client_ports[node - 1], socket_timeout=TIMEOUT, **options
+            host=self.hosts[node - 1], port=self.client_ports[node - 1], socket_timeout=TIMEOUT, **options
         )
 
     @staticmethod
@@ -189,9 +254,9 @@ class Cluster:
                 return [keys[n] for n in range(each) for keys in found.values()]
 
 
-def ready(port):
+def ready(port, host):
     try:
-        connection = http.client.HTTPConnection("127.0.0.1", port, timeout=TIMEOUT)
+        connection = http.client.HTTPConnection(host, port, timeout=TIMEOUT)
         connection.request("GET", "/health")
         response = connection.getresponse()
         return response.status == 200 and b"degraded" not in response.read()
@@ -201,22 +266,24 @@ def ready(port):
         connection.close()
 
 
-def wait_ready(process, port):
+def wait_ready(process, port, host=LOOPBACK):
     deadline = time.monotonic() + TIMEOUT
-    while not ready(port):
+    while not ready(port, host):
         assert process.poll() is None, f"a node exited: exit code {process.returncode}"
         assert time.monotonic() < deadline, f"no node is ready at HTTP port {port}"
         time.sleep(0.01)
 
 
 @contextlib.contextmanager
-def running(replicas, durability, sentinel=False, cluster_mode=False, extra="", partitions=PARTITIONS):
+def running(replicas, durability, sentinel=False, cluster_mode=False, extra="", partitions=PARTITIONS,
+            network=None):
     """Yields a ready cluster, and checks that its nodes exit cleanly afterwards.
 
     With `partitions=None` the cluster has the default layout, which starts with one partition.
     """
     with tempfile.TemporaryDirectory() as name:
-        cluster = Cluster(pathlib.Path(name), replicas, durability, sentinel, cluster_mode, extra, partitions)
+        cluster = Cluster(pathlib.Path(name), replicas, durability, sentinel, cluster_mode, extra, partitions,
+                          network)
         try:
             for node in range(1, NODES + 1):
                 cluster.start(node)

@@ -103,6 +103,9 @@ class PageTest(unittest.TestCase):
     def test_conditional_writes(self):
         self.check("docs/using/conditional-writes.md")
 
+    def test_proxy(self):
+        self.check("docs/using/proxy.md")
+
     def test_failover(self):
         self.check("docs/using/failover.md")
 

@@ -79,6 +79,7 @@ class Program:
         self.command = [runtime(app)[0], *["run"] * app.endswith(".go"), APPS / app, role]
         self.environment = os.environ | GO | {
             "APP_PORTS": json.dumps(trial.cluster.client_ports),
+            "APP_HOST": trial.cluster.hosts[node - 1],
             "APP_NODE": str(node),
             "APP_JOURNAL": str(trial.journal(app).path),
             "APP_KILLS": json.dumps(trial.kills),

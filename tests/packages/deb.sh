@@ -18,7 +18,7 @@ cd "$scratch"
 dpkg --install "$1"
 test -s /usr/share/man/man1/quorate-admin-restore.1.gz
 grep -q transfer-leader /usr/share/bash-completion/completions/quorate
-! command -v systemd-analyze || systemd-analyze verify quorate@1.service
+! command -v systemd-analyze || systemd-analyze verify quorate@1.service quorate-proxy.service
 quorate init 127.0.0.1
 quorate-cluster/hosts/127.0.0.1/install.sh
 QUORATE_URL="rediss://admin:$(<quorate-cluster/admin.pass)@127.0.0.1:7001?ssl_ca_certs=quorate-cluster/certs/ca.crt"

@@ -60,6 +60,8 @@ pub struct NodeWorkload {
     pub blocked: u64,
     /// The most recently active clients.
     pub clients: Vec<ClientSummary>,
+    /// The connections with which proxies watch the nodes, newest first.
+    pub proxies: Vec<ClientSummary>,
 }
 
 /// The workload of all nodes that have reported one.
@@ -260,6 +262,8 @@ impl NodeWorkload {
         self.blocked = self.blocked.saturating_add(other.blocked);
         self.clients.extend(other.clients);
         keep_top(&mut self.clients, LISTED_MAX, |one| (Reverse(one.idle_s), one.commands));
+        self.proxies.extend(other.proxies);
+        keep_top(&mut self.proxies, LISTED_MAX, |one| Reverse(one.age_s));
     }
 }
 

@@ -235,6 +235,7 @@ impl ProxyLink {
         });
         self.is_changed = false;
         Progress {
+            kind: self.window.kind,
             next: self.next,
             queue: queue.map(|queue| {
                 queue.check().map_or(OpenQueue::Aborted, |()| OpenQueue::Since(self.queue_since))

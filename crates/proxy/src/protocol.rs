@@ -29,6 +29,9 @@ pub const HEARTBEAT_MS: u64 = 250;
 /// it stays below go-redis's read timeout of 3 s.
 pub const SILENCE_MS: u64 = 1_000;
 
+/// The library name under which a node lists a proxy's own connection.
+pub const PROBE_NAME: &str = "quorate-proxy";
+
 /// The size of a frame's header in bytes.
 const HEADER_BYTES: usize = 5;
 
@@ -188,6 +191,8 @@ pub struct ListedNode {
 /// The state of a connection after some requests.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Progress {
+    /// The kind of the last window that the node has read. Each kind numbers its requests in its own way.
+    pub kind: WindowKind,
     /// The number of the first unanswered request.
     pub next: u64,
     /// The open transaction, if any.

@@ -556,14 +556,18 @@ impl Relay {
     ) {
         match (message, self.stage) {
             (ToProxy::Status(status), _) => self.on_status(*status, directory, counts, now),
-            (ToProxy::Progress(progress), RelayStage::Restoring | RelayStage::Requeueing)
-                if progress.next < self.setup_end => {}
-            (ToProxy::Progress(_), RelayStage::Restoring) => self.recover(directory),
-            (ToProxy::Progress(progress), RelayStage::Requeueing) => {
-                self.state.queue = progress.queue;
-                self.stage = RelayStage::Idle;
-            }
-            (ToProxy::Progress(progress), _) => self.on_progress(progress, counts, now),
+            (ToProxy::Progress(progress), stage) => match (progress.kind, stage) {
+                (WindowKind::Setup, RelayStage::Restoring) if progress.next >= self.setup_end => {
+                    self.recover(directory)
+                }
+                (WindowKind::Requeue, RelayStage::Requeueing) if progress.next >= self.setup_end => {
+                    (self.state.queue, self.stage) = (progress.queue, RelayStage::Idle)
+                }
+                (_, RelayStage::Restoring | RelayStage::Requeueing) => {}
+                (WindowKind::Requests, RelayStage::Running) => self.on_progress(progress, counts, now),
+                // The report is about an earlier window. It may complete a monitor's lines.
+                _ => self.flush(),
+            },
             (ToProxy::Recovered { outcome, is_complete, floor }, RelayStage::Recovering)
                 if is_complete || self.is_final(directory, now) =>
             {
@@ -610,11 +614,8 @@ impl Relay {
     }
 
     fn on_progress(&mut self, progress: Progress, counts: &mut RelayCounts, now: u64) {
-        let Progress { next, queue, is_watching, is_listening, is_bound, changes } = progress;
-        // A monitor's lines come with a progress that answers nothing.
-        let Some(sent) = self.sent.as_mut().filter(|_| self.stage == RelayStage::Running) else {
-            return self.flush();
-        };
+        let Progress { next, queue, is_watching, is_listening, is_bound, changes, .. } = progress;
+        let Some(sent) = &mut self.sent else { return };
         let kept = match queue {
             Some(OpenQueue::Since(first)) => first,
             _ => next,

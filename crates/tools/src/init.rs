@@ -357,8 +357,10 @@ impl Init {
         let (dir, hosts) =
             (self.dir.display(), Vec::from_iter(plan.nodes(true).map(|node| &*node.host)));
         let primary = plan.model.as_ref().filter(|_| !self.add).map(|site| &site.config);
-        let sentinels = primary.into_iter().chain([&plan.config]).flat_map(Config::nodes);
-        let sentinels = sentinels.filter_map(|node| Some(node.advertised(node.sentinel?)));
+        let nodes = || primary.into_iter().chain([&plan.config]).flat_map(Config::nodes);
+        let clients = nodes().map(|node| node.advertised(client_port(&plan.config, node).0));
+        let clients = Vec::from_iter(clients.map(|(host, port)| host_and_port(host, port)));
+        let sentinels = nodes().filter_map(|node| Some(node.advertised(node.sentinel?)));
         let sentinels = Vec::from_iter(sentinels.map(|(host, port)| host_and_port(host, port)));
         format!(
             "Wrote one directory in {dir}/hosts for each of {}.\n\
@@ -368,8 +370,11 @@ impl Init {
              2. Check the cluster from here:\n   \
              . {dir}/env && quorate status\n\n\
              Applications log in as app, with {dir}/app.pass and {dir}/certs/ca.crt.\n\
-             Give them the master name {}, and {}:\n   {}",
+             Run a proxy beside each, and connect to it at 127.0.0.1:6379:\n   \
+             quorate proxy --url rediss://{} --cacert ca.crt\n\
+             Without a proxy, use the master name {}, and {}:\n   {}",
             hosts.join(", "),
+            clients.join(","),
             plan.config.sentinel_master,
             if primary.is_some() { "the Sentinels of both sites" } else { "these Sentinels" },
             sentinels.join(","),

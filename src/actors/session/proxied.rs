@@ -16,7 +16,7 @@ use quorate_commands::plan::RoutingContext;
 use quorate_commands::receipts;
 use quorate_proxy::link::ProxyLink;
 use quorate_proxy::protocol::{
-    DoubtfulWindow, HEARTBEAT_MS, ListedNode, Membership, Progress, ProxyStatus, ToNode, ToProxy,
+    DoubtfulWindow, HEARTBEAT_MS, ListedNode, Membership, PROBE_NAME, Progress, ProxyStatus, ToNode, ToProxy,
     WindowHeader, WindowKind,
 };
 use quorate_proxy::recovery::resolve;
@@ -35,9 +35,6 @@ const STATUS_MS: u64 = 1_000;
 
 /// The delay before a fence is sent for the third time or later. The second follows the first at once.
 const FENCE_DELAY: Duration = Duration::from_millis(5);
-
-/// The library name under which a proxy's own connection is listed.
-const PROBE_NAME: &str = "quorate-proxy";
 
 /// The state of a connection from a proxy.
 pub(super) struct Proxied {

@@ -139,6 +139,13 @@ impl Clients {
         live.iter().take(count).map(|(_, entry)| entry.current_info()).collect()
     }
 
+    /// Returns the data of up to `count` clients that have reported this library.
+    pub(super) fn using(&self, library: &str, count: usize) -> Vec<ClientInfo> {
+        let clients = self.entries.borrow();
+        let found = clients.values().filter(|entry| *entry.info.borrow().lib_name == *library);
+        found.take(count).map(|entry| entry.current_info()).collect()
+    }
+
     /// Kills the selected clients and returns their number.
     pub(super) fn kill(&self, selection: &ClientFilter) -> u64 {
         // Do not count clients that were already killed but whose Sessions have not exited yet.

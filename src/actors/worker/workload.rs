@@ -12,7 +12,7 @@ use quorate_cluster::map::survey::{RequestSample, RequestSampler};
 use quorate_cluster::slots::SlotMap;
 use quorate_commands::Redis;
 use quorate_commands::argv::Argv;
-use quorate_commands::client::ClientInfo;
+use quorate_commands::client::{ClientInfo, address_via};
 use quorate_commands::describe::visit_keys;
 use quorate_commands::latency::SlowLogEntry;
 use quorate_commands::spec::{self, Spec, WRITE};
@@ -160,7 +160,7 @@ pub(super) fn client_summary(node: NodeId, now: Millis, client: &ClientInfo) -> 
     ClientSummary {
         node: node.0,
         id: client.id,
-        address: client.address.to_string(),
+        address: address_via(client.origin.as_deref(), &client.address),
         name: display(client.name.as_bytes()),
         user: display(&client.user),
         library: library.join(" ").trim().to_owned(),

@@ -13,7 +13,7 @@ const PACE = 0.03;
 const LEASE = JSON.parse(process.env.APP_KILLS) ? 3 : 600;
 
 const now = () => Date.now() / 1000;
-const address = (node = NODE) => ({ host: "127.0.0.1", port: PORTS[node - 1] });
+const address = (node = NODE) => ({ host: process.env.APP_HOST, port: PORTS[node - 1] });
 const retryStrategy = () => 100;
 
 // The book's settings for BullMQ with Sentinel.

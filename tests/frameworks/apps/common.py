@@ -11,7 +11,7 @@ import sys
 import threading
 import time
 
-HOST = "127.0.0.1"
+HOST = os.environ["APP_HOST"]
 PORTS = dict(enumerate(json.loads(os.environ["APP_PORTS"]), 1))
 SENTINELS = [(HOST, port) for port in json.loads(os.environ.get("APP_SENTINELS", "[]"))]
 NODE = int(os.environ["APP_NODE"])
@@ -134,3 +134,15 @@ def work(job):
         raise RuntimeError("the first attempt fails")
     note("ran", job=job)
     return job.upper()
+
+
+def keep_filing(file):
+    """Enqueues numbered jobs until standard input closes."""
+    ended = threading.Event()
+    threading.Thread(target=lambda: (sys.stdin.read(), ended.set()), daemon=True).start()
+    for number in itertools.count():
+        if ended.wait(2 * PACE):
+            return
+        with noting_errors():
+            file(job := f"plain-{number}")
+            note("filed", job=job)

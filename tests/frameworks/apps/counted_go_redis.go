@@ -26,7 +26,7 @@ func addresses(variable string) (all []string) {
 	var ports []int
 	check(json.Unmarshal([]byte(os.Getenv(variable)), &ports))
 	for _, port := range ports {
-		all = append(all, fmt.Sprintf("127.0.0.1:%d", port))
+		all = append(all, fmt.Sprintf("%s:%d", os.Getenv("APP_HOST"), port))
 	}
 	return all
 }

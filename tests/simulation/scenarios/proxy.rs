@@ -35,7 +35,7 @@ fn client_at(cluster: &Cluster, node: u16) -> Client {
 }
 
 fn node_of(client: &mut Client) -> u16 {
-    client.info("node_id").parse().unwrap()
+    client.info("quorate_node").parse().unwrap()
 }
 
 /// Sends commands, and lets node 1 execute them. The replies do not arrive.
@@ -361,8 +361,8 @@ fn state_of_a_connection_is_restored() {
         cluster.advance(ms(50));
         cluster.kill(1);
         assert_eq!(client.pipeline(&["INCR n", "EXEC"]), ["QUEUED", "[1 2 3]"]);
-        let info = client.call("CLIENT INFO");
-        ["name=worker", "db=2", "user=ann", "resp=3"]
+        let info = client.pipeline(&["HELLO", "HELLO 2", "CLIENT INFO"]).concat();
+        ["name=worker", "db=2", "user=ann", r#""proto" 3"#]
             .iter()
             .for_each(|field| assert!(info.contains(field), "{info}"));
         assert!(aborted.call("EXEC").starts_with("-EXECABORT"));

@@ -170,13 +170,9 @@ impl Client {
         }
     }
 
-    /// Returns the client's address for the audit log, such as `10.0.0.7:4312 via 10.0.0.2:5110`.
-    /// Anyone can claim to be a proxy, so the connection's own address always follows.
+    /// Returns the client's address for the audit log. See [`address_via`].
     pub fn audit_address(&self) -> String {
-        match &self.origin {
-            Some(origin) => format!("{origin} via {}", self.address),
-            None => self.address.to_string(),
-        }
+        address_via(self.origin.as_deref(), &self.address)
     }
 
     /// Returns the user's name. As in Redis, this is `default` before authentication.
@@ -227,6 +223,7 @@ impl Client {
     /// Returns a snapshot of the state that other connections can inspect.
     pub fn info(&self) -> ClientInfo {
         ClientInfo {
+            origin: self.origin.clone(),
             id: self.id,
             user: self.user.clone().unwrap_or_else(|| self.user_name().into()),
             name: self.name.clone(),
@@ -251,6 +248,12 @@ impl Client {
             usage: self.usage,
         }
     }
+}
+
+/// Describes a connection's address and the client behind it, as in `10.0.0.7:4312 via 10.0.0.2:5110`.
+/// Anyone can claim to be a proxy, so the connection's own address always appears.
+pub fn address_via(origin: Option<&str>, address: &str) -> String {
+    origin.map_or_else(|| address.to_owned(), |origin| format!("{origin} via {address}"))
 }
 
 /// A snapshot of a connection's state, for commands such as `CLIENT LIST` and `CLIENT KILL`.
@@ -288,6 +291,8 @@ pub struct ClientInfo {
     pub tracking: TrackingMode,
     /// The remote address of the connection.
     pub address: Arc<str>,
+    /// The address of the client behind a proxy.
+    pub origin: Option<Arc<str>>,
     /// The local address of the connection.
     pub local_address: Arc<str>,
     /// Whether the client is blocked in a command such as `BLPOP`.

@@ -74,6 +74,7 @@ pub fn render(cluster: &ClusterWorkload, access: &WorkloadAccess<'_>) -> Json {
             let NodeWorkload { connected, blocked, clients, .. } = workload;
             json!({ "connected": connected, "blocked": blocked, "rows": clients })
         }),
+        "proxies": panel(CLIENT_LIST, &|| json!({ "rows": workload.proxies })),
     })
 }
 

@@ -25,6 +25,7 @@ export class Workload {
     if (!this.#workload) return null;
     const { missing, hot_keys, commands, tables, contention, large_keys, slow_log, clients } =
       this.#workload;
+    const { proxies } = this.#workload;
     return [
       missingData(missing, "Commands, keys and clients cover only the other nodes."),
       h(
@@ -38,6 +39,7 @@ export class Workload {
       panel("Slowest calls", { ...slow_log, rows: slow_log.slowest }, slowestCalls),
       panel("Slow log", slow_log, slowLog),
       panel("Clients", clients, clientList),
+      proxies.rows?.length > 0 && panel("Proxies", proxies, proxyList),
     ];
   }
 }
@@ -175,6 +177,16 @@ const clientList = ({ connected, blocked }) => ({
     ["Output", "number optional", (item) => format.bytes(item.output_bytes)],
     ["Age", "number optional", (item) => format.duration(item.age_s)],
     ["Idle", "number", (item) => format.duration(item.idle_s)],
+  ],
+});
+
+const proxyList = () => ({
+  hint: "Each proxy watches every node that it can reach.",
+  key: identifyOnNode,
+  columns: [
+    ["Address", "fill", (item) => untrusted(item.address)],
+    ["Node", "number", (item) => item.node],
+    ["Connected for", "number", (item) => format.duration(item.age_s)],
   ],
 });
 
