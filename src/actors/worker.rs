@@ -62,7 +62,6 @@ use crate::actors::messages::report::SessionStats;
 use crate::actors::router::Router;
 use crate::actors::submission::SubmissionQueue;
 use crate::metrics::Counters;
-use quorate_proxy::protocol::PROBE_NAME;
 use quorate_base::archive::ClusterRole;
 use quorate_base::ids::{NodeId, PartitionId, TableIndex, TableSet};
 use quorate_base::partition_map::PartitionMap;
@@ -77,6 +76,7 @@ use quorate_commands::node_query::{WorkerRequest, WorkerResponse};
 use quorate_commands::settings::Settings;
 use quorate_config::Limits;
 use quorate_console::workload::{LISTED_MAX, NodeWorkload};
+use quorate_proxy::protocol::PROBE_NAME;
 use quorate_pubsub::WorkerId;
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -340,6 +340,7 @@ impl WorkerState {
 
     /// Handles a connected node that has stopped responding, or responds again.
     pub fn on_node_suspected(&self, node: NodeId, suspected: bool) {
+        self.node.set_suspected(node, suspected);
         self.blocked.set_failed(node, suspected);
         self.tracking().set_unreachable(node, suspected);
         if suspected {

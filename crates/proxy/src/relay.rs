@@ -560,11 +560,15 @@ impl Relay {
                 (WindowKind::Setup, RelayStage::Restoring) if progress.next >= self.setup_end => {
                     self.recover(directory)
                 }
-                (WindowKind::Requeue, RelayStage::Requeueing) if progress.next >= self.setup_end => {
+                (WindowKind::Requeue, RelayStage::Requeueing)
+                    if progress.next >= self.setup_end =>
+                {
                     (self.state.queue, self.stage) = (progress.queue, RelayStage::Idle)
                 }
                 (_, RelayStage::Restoring | RelayStage::Requeueing) => {}
-                (WindowKind::Requests, RelayStage::Running) => self.on_progress(progress, counts, now),
+                (WindowKind::Requests, RelayStage::Running) => {
+                    self.on_progress(progress, counts, now)
+                }
                 // The report is about an earlier window. It may complete a monitor's lines.
                 _ => self.flush(),
             },

@@ -16,8 +16,8 @@ use quorate_commands::plan::RoutingContext;
 use quorate_commands::receipts;
 use quorate_proxy::link::ProxyLink;
 use quorate_proxy::protocol::{
-    DoubtfulWindow, HEARTBEAT_MS, ListedNode, Membership, PROBE_NAME, Progress, ProxyStatus, ToNode, ToProxy,
-    WindowHeader, WindowKind,
+    DoubtfulWindow, HEARTBEAT_MS, ListedNode, Membership, PROBE_NAME, Progress, ProxyStatus,
+    ToNode, ToProxy, WindowHeader, WindowKind,
 };
 use quorate_proxy::recovery::resolve;
 use quorate_scripting::attempts::Divided;
@@ -148,7 +148,7 @@ fn status(worker: &WorkerState, entry: &ClientEntry, pulse: &Pulse, needs_nodes:
     let (router, map) = (&worker.router, worker.router.map());
     let counted = || map.members.iter().filter(|(_, member)| member.state != MemberState::Joining);
     let is_cut_off =
-        2 * counted().filter(|(id, _)| worker.node.reaches(**id)).count() <= counted().count();
+        2 * counted().filter(|(id, _)| worker.node.hears(**id)).count() <= counted().count();
     let is_active =
         map.members.get(&router.node).is_some_and(|own| own.state == MemberState::Active);
     let membership = entry.login.user().map(|_| {

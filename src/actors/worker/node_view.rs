@@ -15,7 +15,7 @@ use quorate_commands::stats::NodeStats;
 use quorate_config::Limits;
 use quorate_store::stream::BlockSize;
 use std::cell::{Cell, RefCell};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,8 +29,9 @@ pub struct NodeView {
     /// Whether the node is formed and not read-only. Every request reads this.
     accepts_all: Cell<bool>,
     stats: RefCell<Arc<NodeStats>>,
-    /// The peers to which this node is connected. Unlike the statistics, this is not sampled.
-    linked: RefCell<BTreeSet<NodeId>>,
+    /// The peers to which this node is connected, each with whether it is suspected. Unlike the
+    /// statistics, this is not sampled.
+    linked: RefCell<BTreeMap<NodeId, bool>>,
     limits: Cell<Limits>,
     idle: Cell<Duration>,
     stream_block: Cell<BlockSize>,
@@ -104,13 +105,22 @@ impl NodeView {
 
     /// Returns whether `node` is this node, or is connected to it.
     pub fn reaches(&self, node: NodeId) -> bool {
-        node == self.router.node || self.linked.borrow().contains(&node)
+        node == self.router.node || self.linked.borrow().contains_key(&node)
+    }
+
+    /// Returns whether `node` is this node, or is connected to it and not suspected.
+    pub fn hears(&self, node: NodeId) -> bool {
+        node == self.router.node || self.linked.borrow().get(&node) == Some(&false)
+    }
+
+    pub(super) fn set_suspected(&self, node: NodeId, is_suspected: bool) {
+        self.linked.borrow_mut().entry(node).and_modify(|own| *own = is_suspected);
     }
 
     pub(super) fn set_linked(&self, node: NodeId, is_linked: bool) {
         let mut linked = self.linked.borrow_mut();
         match is_linked {
-            true => linked.insert(node),
+            true => linked.insert(node, false),
             false => linked.remove(&node),
         };
     }

@@ -45,6 +45,26 @@ fn send_unanswered(cluster: &Cluster, client: &mut Client, lines: &[impl AsRef<s
     assert_eq!(client.reply_within(ms(200)), None);
 }
 
+/// Speaks the proxy's protocol to a node. Sends one request in a window that is always the same, and
+/// then optionally fences that window.
+fn converse(cluster: &Cluster, node: u16, request: &str, is_fenced: bool) {
+    let (mut client, layout) = (cluster.connect(node), cluster.map(node).schema.layout());
+    let id = WindowId { nonce: 7, epoch: 5, stamp: Millis(1), first: 1, end: 2, layout };
+    let send =
+        |client: &mut Client, message| client.send_words(&[&b"(proxy)"[..], &encode(&message)]);
+    send(&mut client, ToNode::Hello { client: None });
+    send(&mut client, ToNode::Window(WindowHeader { id, ..WindowHeader::default() }));
+    client.send(request);
+    cluster.advance(ms(100));
+    if is_fenced {
+        send(
+            &mut client,
+            ToNode::Recover(DoubtfulWindow { id, changes_table: false, is_blocking: false }),
+        );
+        cluster.advance(ms(100));
+    }
+}
+
 fn replies(client: &mut Client, count: usize) -> String {
     Vec::from_iter((0..count).map(|_| client.reply())).join(" ")
 }
@@ -193,8 +213,7 @@ fn blocked_client_gets_the_element_that_its_lost_node_popped() {
             assert_eq!(cluster.connect_to_proxy().call("DEL jobs other"), "0");
             cluster.advance(seconds(2));
             assert_eq!(cluster.connect_to_proxy().pipeline(&["DEL jobs", "DEL other"]), ["0", "0"]);
-            (1..=3).for_each(|id| cluster.shift_clock(id, 70_000));
-            cluster.advance(seconds(1));
+            cluster.advance(seconds(63));
             cluster.hold_replies(1);
             assert_eq!(cluster.call(2, "LPUSH jobs a b"), "2");
             cluster.advance(ms(100));
@@ -261,13 +280,13 @@ fn fence_holds_after_a_split() {
 #[test]
 fn fence_holds_after_it_has_expired_and_older_clients_continue() {
     setup().detects(Rule::ExpiredFencesRaiseTheFloor).run(|cluster| {
-        cluster.start_proxy(&[1]);
-        let mut older = client_at(cluster, 1);
+        use_small_limits();
+        let mut older = begin(cluster);
         assert_eq!(older.call("INCR other"), "1");
         let mut client = client_at(cluster, 1);
         cluster.delay_proxied_requests(1);
         assert_eq!(client.call("INCR n"), "1");
-        (1..=3).for_each(|id| cluster.shift_clock(id, 700_000));
+        cluster.advance(seconds(68));
         cluster.wait_for("the fence expires", TIMEOUT, || {
             cluster.call(1, "INCR tick");
             (cluster.metric(1, "receipt_bytes") == 0).then_some(())
@@ -337,12 +356,14 @@ fn write_without_a_log_is_unknown_and_not_repeated() {
 fn write_whose_receipt_was_displaced_is_unknown_and_not_repeated() {
     setup().detects(Rule::ExpiredReceiptsProveNothing).run(|cluster| {
         use_small_limits();
-        let (mut client, mut other) = (begin(cluster), client_at(cluster, 1));
-        assert_eq!(other.call(&format!("SET big {}", "x".repeat(300_000))), "OK");
+        let mut client = begin(cluster);
+        assert_eq!(client.call(&format!("SET big {}", "x".repeat(300_000))), "OK");
         send_unanswered(cluster, &mut client, &["INCR n"]);
-        other.send("GETDEL big");
-        cluster.advance(ms(100));
-        cluster.kill(1);
+        cluster.pause_proxy(|| {
+            cluster.advance(seconds(2));
+            converse(cluster, 2, "GETDEL big", false);
+            cluster.kill(1);
+        });
         assert!(client.reply().starts_with("-UNKNOWN"));
         assert_eq!(client.call("GET n"), "\"1\"");
     });
@@ -362,7 +383,7 @@ fn state_of_a_connection_is_restored() {
         cluster.kill(1);
         assert_eq!(client.pipeline(&["INCR n", "EXEC"]), ["QUEUED", "[1 2 3]"]);
         let info = client.pipeline(&["HELLO", "HELLO 2", "CLIENT INFO"]).concat();
-        ["name=worker", "db=2", "user=ann", r#""proto" 3"#]
+        ["name=worker", "db=2", "user=ann", r#""proto": 3"#]
             .iter()
             .for_each(|field| assert!(info.contains(field), "{info}"));
         assert!(aborted.call("EXEC").starts_with("-EXECABORT"));
@@ -497,26 +518,9 @@ fn audit_log_names_the_client_and_the_proxy() {
 fn user_cannot_fence_the_requests_of_another() {
     setup().detects(Rule::ProxyReceiptsBelongToTheirUser).run(|cluster| {
         assert_eq!(cluster.call(1, "ACL SETUSER mallory on >secret ~* +@all"), "OK");
-        let layout = cluster.map(1).schema.layout();
-        let id = WindowId { nonce: 7, epoch: 5, stamp: Millis(1), first: 1, end: 2, layout };
-        let converse = |request: &str, last: Option<ToNode>| {
-            let mut client = cluster.connect(1);
-            for message in [
-                ToNode::Hello { client: None },
-                ToNode::Window(WindowHeader { id, ..WindowHeader::default() }),
-            ] {
-                client.send_words(&[&b"(proxy)"[..], &encode(&message)]);
-            }
-            client.send(request);
-            cluster.advance(ms(50));
-            last.iter().for_each(|message| client.send_words(&[&b"(proxy)"[..], &encode(message)]));
-            cluster.advance(ms(100));
-        };
-        let fence =
-            ToNode::Recover(DoubtfulWindow { id, changes_table: false, is_blocking: false });
-        converse("AUTH mallory secret", Some(fence.clone()));
-        converse("INCR n", Some(fence));
-        converse("INCR n", None);
+        converse(cluster, 1, "AUTH mallory secret", true);
+        converse(cluster, 1, "INCR n", true);
+        converse(cluster, 1, "INCR n", false);
         assert_eq!(cluster.call(1, "GET n"), "\"1\"");
     });
 }

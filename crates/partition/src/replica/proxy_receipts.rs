@@ -26,7 +26,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The lifetimes of receipts and of fences, in ms.
 const RECEIPTS_MS: u64 = 60_000;
-const FENCE_MS: u64 = 600_000;
+const FENCE_MS: usize = 600_000;
 
 /// The memory in bytes of a user's receipts, and of its fences, above which the oldest are dropped.
 const RECEIPT_BYTES_MAX: usize = 16 << 20;
@@ -221,7 +221,7 @@ impl ProxyReceipts {
     /// Rejects the window's epoch, and the session's earlier ones, from now on.
     pub(crate) fn fence(&mut self, window: &WindowTag, timestamp: Millis) {
         let own = self.users.entry(window.session.user).or_default();
-        let expires = Millis(timestamp.0.saturating_add(FENCE_MS));
+        let expires = Millis(timestamp.0.saturating_add(limit(FENCE_MS, 70_000) as u64));
         own.fences.add(window.session.nonce, window.epoch, expires, 0, &[]);
         own.trim(timestamp);
     }
