@@ -14,8 +14,8 @@ from .suite import Bench, Suite, Versus, names, numbers, positive
 from .system import REPOSITORY, Failure
 
 SUBCOMMANDS = ["strings", "types", "pubsub", "scripts", "programs", "security", "durable", "leader", "eventual",
-               "cache", "cores", "amplification", "archive", "migrate", "resize", "splits", "keys", "chat",
-               "optimisations", "instructions", "budgets"]
+               "cache", "cores", "amplification", "archive", "migrate", "resize", "splits", "proxy", "keys",
+               "chat", "optimisations", "instructions", "budgets"]
 SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGALRM)
 
 # A suite has the options for which it declares a default.

@@ -5,15 +5,16 @@
 //! - `documented error`: an error is one that a fault explains, and does not precede the first
 //!   fault.
 //! - `invisible failover`: no request has an unknown outcome while only a minority of the other
-//!   nodes fails.
+//!   nodes fails. A client of the proxy then sees no failure at all, whichever nodes fail.
 //! - `progress`: once the faults are repaired, every client completes a write on its own node.
 
 use crate::connection::Connection;
 use crate::faults::FaultKind;
-use crate::plan::{CLIENT_PORT, HTTP_PORT, SENTINEL_PORT, host};
-use crate::run::{Context, Violation};
+use crate::plan::{CLIENT_PORT, CLIENTS, HTTP_PORT, SENTINEL_PORT, host};
+use crate::run::{Context, PROXY_WAIT, Violation};
 use crate::trace;
 use crate::workloads::Workload;
+use quorate_proxy::effect::is_transient;
 use quorate_resp::{Value, encode_request};
 use quorate_testkit::rng::SeededRng;
 use quorate_transport::socket::TcpStream;
@@ -252,6 +253,14 @@ impl Client {
         (1..=count).map(move |number| Client::new(context, format!("{name} {number}")))
     }
 
+    /// Like [`Client::several`], but most of the clients use the proxy if the run has one.
+    pub fn mixed(context: &Context, name: &str, count: usize) -> impl Iterator<Item = Client> {
+        Client::several(context, name, count).map(|mut client| {
+            let is_proxied = context.plan.has_proxy && !client.rng.one_in(3);
+            if is_proxied { client.at(CLIENTS) } else { client }
+        })
+    }
+
     /// Starts at the given node.
     pub fn at(self, node: u16) -> Client {
         Client { node, ..self }
@@ -278,10 +287,12 @@ impl Client {
         self.node
     }
 
-    /// Closes the connection. The next request goes to a random node.
+    /// Closes the connection. The next request goes to a random node, or again to the proxy.
     pub fn disconnect(&mut self) {
         self.connection = None;
-        self.node = 1 + self.rng.below(self.context.nodes()) as u16;
+        if self.node != CLIENTS {
+            self.node = 1 + self.rng.below(self.context.nodes()) as u16;
+        }
     }
 
     /// Pauses, and returns whether to send more requests. After the fault phase, waits for the
@@ -398,8 +409,15 @@ impl Client {
                     let detail = format!("{}: {request}: {error}", self.name);
                     return Err(Violation { property: "valid RESP", detail });
                 }
-                _ => {
+                broken => {
                     trace!(&self.name, "no reply from node {}", self.node);
+                    let is_visible = broken.is_some() && self.node == CLIENTS;
+                    ensure!(
+                        !is_visible || !self.context.must_hide_failures(CLIENTS, sent),
+                        "invisible failover",
+                        "{}: the proxy has closed the connection",
+                        self.name
+                    );
                     let is_explained = self.may_await_archive() || self.context.may_fail(self.node);
                     ensure!(is_explained, "reply in time", "{}: disconnected", self.name);
                     self.connection = None;
@@ -416,10 +434,11 @@ impl Client {
 
     /// Returns the time within which an undisturbed node answers or abandons a request.
     pub fn reply_timeout(&self) -> Duration {
-        match self.context.plan.has_fault(FaultKind::HungDisk) {
-            true => REPLY_TIMEOUT + DISK_TIMEOUT,
-            false => REPLY_TIMEOUT,
-        }
+        let plan = &self.context.plan;
+        // A proxy's first attempt may take a whole timeout before its wait begins.
+        REPLY_TIMEOUT
+            + DISK_TIMEOUT * plan.has_fault(FaultKind::HungDisk).into()
+            + (PROXY_WAIT + REPLY_TIMEOUT) * (self.node == CLIENTS).into()
     }
 
     /// Sends `output` and reads the replies to one request. Returns `None` after `early_timeout`,
@@ -470,8 +489,9 @@ impl Client {
             if number == replies.len() || reply.is_error() {
                 trace!(&self.name, "from node {}: {}", self.node, show(reply));
             }
-            let is_lost_leader =
-                matches!(reply, Value::Error(error) if error.contains("the leader of partition"));
+            let is_lost_leader = matches!(reply, Value::Error(error)
+                if error.contains("the leader of partition")
+                    || self.node == CLIENTS && is_transient(format!("-{error}").as_bytes()));
             ensure!(
                 !is_lost_leader || !self.context.must_hide_failures(self.node, sent),
                 "invisible failover",
@@ -501,7 +521,8 @@ impl Client {
                 detail: format!("{}: {request} returned {reply:?}", self.name),
             })?;
         }
-        Ok(last)
+        // A proxy may give up without a fence, so its request can still run later.
+        Ok(if last == Outcome::Unknown && self.node == CLIENTS { Outcome::Lost } else { last })
     }
 }
 

@@ -107,6 +107,8 @@ pub struct Plan {
     memory_bytes: u64,
     /// Whether size limits shrink, so that small values take the paths of large ones.
     pub has_small_limits: bool,
+    /// Whether the clients of the workloads that check histories may use a proxy.
+    pub has_proxy: bool,
 }
 
 impl Plan {
@@ -162,7 +164,10 @@ impl Plan {
         let standby = workloads
             .contains(&Workload::Standby)
             .then(|| StandbyPlan::new(&mut root, &yaml, &overrides.faults, duration));
+        // A proxy would follow a standby, and has no password.
+        let allows_proxy = standby.is_none() && !workloads.contains(&Workload::Acl);
         Plan {
+            has_proxy: allows_proxy && (overrides.proxy || root.u8(..4) == 0),
             seed,
             standby,
             shape,

@@ -11,13 +11,14 @@ use crate::client::{ANSWERED, SENT, status};
 use crate::connection::Connection;
 use crate::faults::{Fault, FaultKind};
 use crate::machine::{EPOCH_MS, Machine};
-use crate::plan::{CLIENT_PORT, Plan, Timing, host};
+use crate::plan::{CLIENT_PORT, CLIENTS, HTTP_PORT, Plan, Timing, host};
 use crate::{entropy, machine, membership, trace, workloads};
 use fastrand::Rng;
 use futures::FutureExt;
 use futures::future::{join_all, try_join_all};
+use quorate::actors::proxy::{self, ProxySettings};
 use quorate_cluster::version::NEWEST;
-use quorate_transport::socket::network;
+use quorate_transport::socket::{listen, network};
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::sync::Arc;
@@ -47,6 +48,9 @@ const DISK_MAX: usize = 96 << 20;
 /// The CPU time of a run in seconds, after which the kernel ends it with `SIGXCPU`. That reveals
 /// endless loops.
 pub const CPU_LIMIT: libc::rlimit = libc::rlimit { rlim_cur: 600, rlim_max: 601 };
+
+/// The default of the proxy's `--wait`.
+pub const PROXY_WAIT: Duration = Duration::from_secs(10);
 
 /// A broken promise.
 #[derive(Clone, Debug)]
@@ -92,10 +96,16 @@ impl Context {
         self.rng.borrow_mut().fork()
     }
 
-    /// Returns whether a node was paused, offline or restarting at any time since `since`.
+    /// Returns whether a node was paused, offline or restarting at any time since `since`. The proxy,
+    /// whose id is [`CLIENTS`], is disturbed by any node.
     pub fn is_disturbed(&self, node: u16, since: Instant) -> bool {
         let since = (since - self.begun).saturating_sub(Duration::from_millis(1));
-        self.machines[usize::from(node) - 1].is_disturbed(since)
+        self.behind(node).any(|machine| machine.is_disturbed(since))
+    }
+
+    /// Returns the machines that may serve a client of `node`.
+    fn behind(&self, node: u16) -> impl Iterator<Item = &Rc<Machine>> {
+        self.machines.iter().filter(move |machine| node == CLIENTS || node == machine.id)
     }
 
     pub fn machines(&self) -> &[Rc<Machine>] {
@@ -127,7 +137,7 @@ impl Context {
         };
         let disturbed = (1..=self.machines.len() as u16).filter(|id| self.is_disturbed(*id, since));
         self.plan.faults.iter().all(is_tolerated)
-            && !self.is_disturbed(node, since)
+            && (node == CLIENTS || !self.is_disturbed(node, since))
             && self.plan.tolerated_failures().is_some_and(|most| disturbed.count() <= most)
     }
 
@@ -136,7 +146,7 @@ impl Context {
         // A demotion closes all connections.
         self.has_had_faults()
             || self.plan.standby.is_some()
-            || self.machines[usize::from(node) - 1].may_refuse_clients()
+            || self.behind(node).any(|machine| machine.may_refuse_clients())
     }
 
     async fn all_serving(&self) {
@@ -239,6 +249,20 @@ pub fn run(plan: Plan) -> ! {
     std::process::exit(0)
 }
 
+/// Runs a proxy on the clients' host, with its default settings and the addresses of some nodes.
+pub async fn serve_proxy(seeds: Vec<u16>) {
+    let settings = ProxySettings {
+        seeds: seeds.iter().map(|id| (host(*id), CLIENT_PORT)).collect(),
+        tls: None,
+        login: None,
+        wait: PROXY_WAIT,
+        clients_max: 1_000,
+        memory_max: 64 << 20,
+    };
+    let open = async |port| listen(&host(CLIENTS), port).await.unwrap();
+    proxy::serve(settings, vec![open(CLIENT_PORT).await.into()], Some(open(HTTP_PORT).await)).await
+}
+
 /// Injects the faults and runs the workloads.
 async fn direct(
     plan: Plan,
@@ -284,6 +308,10 @@ async fn direct(
         let founders = plan.membership.founders.iter();
         while !founders.clone().all(|id| context.machines[usize::from(*id) - 1].has_served()) {
             sleep(Duration::from_millis(20)).await;
+        }
+        if plan.has_proxy {
+            spawn_local(serve_proxy(Vec::from_iter(1..=plan.membership.machines)));
+            sleep(Duration::from_millis(1)).await;
         }
         let start = |workload| {
             spawn_local(workloads::run(workload, context.clone())).map(|result| result.unwrap())

@@ -92,7 +92,12 @@ impl Overrides {
         let (workloads, faults) = (list("workload", &self.workloads), list("fault", &self.faults));
         let resize = self.resize.then(|| " --resize".to_owned());
         let broken = self.broken.iter().map(|rule| format!(" --break {rule:?}"));
-        [workloads, faults, nodes, partitions, resize].into_iter().flatten().chain(broken).collect()
+        let proxy = self.proxy.then(|| " --proxy".to_owned());
+        [workloads, faults, nodes, partitions, resize, proxy]
+            .into_iter()
+            .flatten()
+            .chain(broken)
+            .collect()
     }
 }
 

@@ -101,6 +101,9 @@ pub struct Overrides {
     /// Add, drain and remove nodes, and change the number of replicas
     #[arg(long)]
     resize: bool,
+    /// Run a proxy for the clients that can use one; otherwise a quarter of the seeds do
+    #[arg(long)]
+    proxy: bool,
     /// Break these rules of crates/base/src/rules.rs, to test the search
     #[arg(long = "break", value_parser = parse_rule, value_delimiter = ',', value_name = "RULES")]
     broken: Vec<Rule>,

@@ -1,11 +1,11 @@
 //! A proxy on the clients' host, and the faults between it and the nodes.
 
-use super::{Client, Cluster, ms, seconds};
+use super::{Client, Cluster, ms};
 use crate::plan::{CLIENT_PORT, CLIENTS, HTTP_PORT, host};
-use quorate::actors::proxy::{ProxySettings, serve};
+use crate::run::serve_proxy;
 use quorate_transport::socket::blocking::block_on;
+use quorate_transport::socket::network;
 use quorate_transport::socket::network::EndId;
-use quorate_transport::socket::{listen, network};
 use std::cell::Cell;
 use std::future::poll_fn;
 use std::pin::pin;
@@ -22,22 +22,10 @@ impl Cluster {
     /// Starts a proxy with its default settings, and with the addresses of some nodes. Returns once it
     /// has had the time to find the others.
     pub fn start_proxy(&self, seeds: &[u16]) {
-        let settings = ProxySettings {
-            seeds: seeds.iter().map(|id| (host(*id), CLIENT_PORT)).collect(),
-            tls: None,
-            login: None,
-            wait: seconds(10),
-            clients_max: 1_000,
-            memory_max: 64 << 20,
-        };
+        let serve = serve_proxy(seeds.to_vec());
         self.spawn(async move {
-            let open = async |port| listen(&host(CLIENTS), port).await.unwrap();
             let tasks = LocalSet::new();
-            tasks.spawn_local(serve(
-                settings,
-                vec![open(CLIENT_PORT).await.into()],
-                Some(open(HTTP_PORT).await),
-            ));
+            tasks.spawn_local(serve);
             let mut tasks = pin!(tasks);
             loop {
                 // The future returns only for a pause.

@@ -37,7 +37,7 @@ struct History {
 
 pub async fn run(context: &Context) -> Checked {
     let history = RefCell::new(History::default());
-    let clients = Client::several(context, "appends", context.rng().usize(3..=6));
+    let clients = Client::mixed(context, "appends", context.rng().usize(3..=6));
     try_join_all(clients.map(|client| work(client, &history))).await?;
 
     let mut history = history.into_inner();

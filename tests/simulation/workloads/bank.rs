@@ -20,7 +20,7 @@ const TOKENS_MAX: usize = 12;
 
 pub async fn run(context: &Context) -> Checked {
     let (transfers, tokens) = (RefCell::default(), RefCell::default());
-    let clients = Client::several(context, "bank", 4).map(async |mut client| {
+    let clients = Client::mixed(context, "bank", 4).map(async |mut client| {
         while client.proceed().await? {
             match client.rng.below(8) {
                 0..3 => transfer(&mut client, &transfers).await?,

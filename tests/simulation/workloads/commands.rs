@@ -111,7 +111,7 @@ struct LostWrite {
 
 pub async fn run(context: &Context) -> Checked {
     let mut generator = ProgramGenerator::new(context.rng().u64(..));
-    let mut clients: Vec<Client> = Client::several(context, "commands", CLIENTS).collect();
+    let mut clients: Vec<Client> = Client::mixed(context, "commands", CLIENTS).collect();
     let mut reader = Client::new(context, "read back");
     let mut before = read_back(context, &mut reader).await?.expect("the tables begin empty");
     let mut lost: Vec<LostWrite> = Vec::new();

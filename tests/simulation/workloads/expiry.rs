@@ -33,7 +33,7 @@ struct Read {
 pub async fn run(context: &Context) -> Checked {
     let are_clocks_accurate = are_clocks_accurate(&context.plan);
     let pairs = RefCell::new(Vec::new());
-    let clients = Client::several(context, "expiry", 4).map(async |mut client| {
+    let clients = Client::mixed(context, "expiry", 4).map(async |mut client| {
         while client.proceed().await? {
             let count = pairs.borrow().len();
             if count == 0 || client.rng.one_in(5) {

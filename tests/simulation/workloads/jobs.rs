@@ -29,7 +29,7 @@ struct Jobs {
 
 pub async fn run(context: &Context) -> Checked {
     let jobs = Jobs::default();
-    let consumers = Client::several(context, "consumer", CONSUMERS).enumerate();
+    let consumers = Client::mixed(context, "consumer", CONSUMERS).enumerate();
     let consumers = try_join_all(consumers.map(|(own, client)| consume(client, own, &jobs)));
     tokio::select! {
         biased;
@@ -82,7 +82,7 @@ async fn push(client: &mut Client, list: usize, jobs: &Jobs) -> Checked {
 }
 
 async fn produce_and_check(context: &Context, jobs: &Jobs) -> Checked {
-    let producers = Client::several(context, "producer", 2).map(async |mut client| {
+    let producers = Client::mixed(context, "producer", 2).map(async |mut client| {
         while client.proceed().await? {
             let list = client.rng.below(LISTS);
             push(&mut client, list, jobs).await?;

@@ -29,7 +29,7 @@ pub async fn run(context: &Context) -> Checked {
     // A connection carries one socket buffer per round trip. A value may take 200 ms to send.
     let Timing { socket_bytes, latency, .. } = context.plan.timing;
     let longest = (socket_bytes * 100 / latency.as_millis() as usize).min(1 << 20);
-    let clients = Client::several(context, "large", 2);
+    let clients = Client::mixed(context, "large", 2);
     let writes = RefCell::new(Writes::default());
     try_join_all(clients.map(|client| work(client, longest, &writes))).await?;
     for (pair, writes) in writes.into_inner().iter().enumerate() {

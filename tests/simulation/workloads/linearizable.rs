@@ -35,7 +35,7 @@ struct Recording {
 
 pub async fn run_registers(context: &Context) -> Checked {
     let recording = RefCell::new(Recording::new("r"));
-    let clients = Client::several(context, "registers", 4).map(async |mut client| {
+    let clients = Client::mixed(context, "registers", 4).map(async |mut client| {
         while client.proceed().await? {
             let (_, keys) = recording.borrow_mut().round();
             let op = random_op(&keys, &mut client.rng);
@@ -49,7 +49,7 @@ pub async fn run_registers(context: &Context) -> Checked {
 
 pub async fn run_queues(context: &Context) -> Checked {
     let recording = RefCell::new(Recording::new("q"));
-    let clients = Client::several(context, "queues", 5).map(async |mut client| {
+    let clients = Client::mixed(context, "queues", 5).map(async |mut client| {
         let mut prepared = None;
         while client.proceed().await? {
             let (round, keys) = recording.borrow_mut().round();

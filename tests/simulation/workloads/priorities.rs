@@ -16,7 +16,7 @@ pub async fn run(context: &Context) -> Checked {
     let unclaimed = Cell::new(0);
     // The names decide whether the two lists share a partition.
     let high = format!("high{}", context.rng().u8(..));
-    let clients = Client::several(context, "priorities", 6).map(async |mut client| {
+    let clients = Client::mixed(context, "priorities", 6).map(async |mut client| {
         while client.proceed().await? {
             if unclaimed.get() == 0 {
                 client.query("RPUSH low x").await?;

@@ -22,7 +22,7 @@ const SCRIPT: &str = "return redis.call('SET', KEYS[1], redis.call('EXISTS', KEY
 
 pub async fn run(context: &Context) -> Checked {
     let is_durable = !context.plan.has_fault(FaultKind::LostDisk) && context.rng().bool();
-    let writers = Client::several(context, "writer", 2).map(async |client| {
+    let writers = Client::mixed(context, "writer", 2).map(async |client| {
         let (mut client, mut keys) = (client.with(format!("SELECT {CHANGING_TABLE}")), Vec::new());
         while client.proceed().await? {
             let key = format!("key{}", tick());
