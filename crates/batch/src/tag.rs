@@ -2,7 +2,7 @@
 //!
 //! A node's own [receipts](crate::receipt) die with that node, because only it knows which client
 //! sent which batch. A proxy outlives the node. It numbers each client's requests, and sends them in
-//! *windows*, one at a time. The node attaches those numbers to the operations as a [`RequestTag`], and
+//! *windows*, one at a time. The node attaches the numbers to the operations as a [`RequestTag`], and
 //! each leader logs the replies under them:
 //!
 //! ```text

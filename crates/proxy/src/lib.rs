@@ -23,7 +23,7 @@
 //! 2. It restores the state with ordinary commands, which the node checks as usual.
 //! 3. The node *fences* the old window in all partitions of the table, and collects its
 //!    [receipts](quorate_batch::tag). The [`recovery`] turns them into answers.
-//! 4. The relay sends the window again, with those answers. The node replies with the recovered
+//! 4. The relay sends the window again, with the answers. The node replies with the recovered
 //!    answer if `RPOP` has one, and otherwise executes it.
 //!
 //! | Module | Side | Contents |

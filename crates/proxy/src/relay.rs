@@ -116,7 +116,7 @@ struct SavedState {
 /// One client of a proxy.
 #[derive(Debug)]
 pub struct Relay {
-    /// The bytes that must be written to the client. The caller removes those that it has written.
+    /// The bytes that must be written to the client. The caller removes the written ones.
     pub to_client: Vec<u8>,
     /// The same for the node.
     pub to_node: Vec<u8>,

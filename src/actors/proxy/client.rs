@@ -186,7 +186,7 @@ impl ClientTask<'_> {
     }
 
     /// Writes the last replies, and waits for the client to close. Closing with unread input would
-    /// reset the connection, and the client could lose those replies.
+    /// reset the connection, and the client could lose the replies.
     async fn linger(&mut self) -> io::Result<()> {
         poll_fn(|context| self.written.poll(&self.writer, &mut self.relay.to_client, context))
             .await?;

@@ -183,7 +183,7 @@ fn requests_across_partitions_run_once_even_if_their_partitions_are_merged_meanw
     }
 }
 
-/// The participants have logged their prepares, and the Coordinator has died without their votes.
+/// The participants have logged their prepares, but their votes do not reach the Coordinator.
 #[test]
 fn fence_waits_for_the_outcome_of_a_prepared_transaction() {
     Setup::new().with("partitions: 15").detects(Rule::FencesWaitForIntents).run(|cluster| {
@@ -195,8 +195,11 @@ fn fence_waits_for_the_outcome_of_a_prepared_transaction() {
             Vec::from_iter(["MULTI".into()].into_iter().chain(increments).chain(["EXEC".into()]));
         let mut client = begin(cluster);
         [2, 3].into_iter().for_each(|id| cluster.stall(id, 1, LinkKind::Data));
-        send_unanswered(cluster, &mut client, &lines);
-        cluster.kill(1);
+        client.send_all(&lines);
+        cluster.advance(ms(50));
+        cluster.reset_proxied(1);
+        cluster.advance(ms(100));
+        cluster.heal();
         assert!(replies(&mut client, lines.len()).ends_with("QUEUED [1 1 1 1 1]"));
     });
 }
@@ -308,12 +311,12 @@ fn write_that_waits_for_a_lock_is_fenced_too() {
     });
 }
 
-/// `WAIT` puts the commands around it into different log entries.
+/// `CLIENT LIST` puts the commands around it into different log entries.
 #[test]
 fn repeated_command_does_not_see_a_later_write_of_its_pipeline() {
     let cases = [
-        (["GET n", "WAIT 0 0", "INCR n"], setup().detects(Rule::WindowsEndBeforeConflictingWrites)),
-        (["RPOP q", "WAIT 0 0", "LPUSH q x"], setup().detects(Rule::ProxiedNoOpsHaveReceipts)),
+        (["GET n", "CLIENT LIST", "INCR n"], setup().detects(Rule::WindowsEndBeforeConflictingWrites)),
+        (["RPOP q", "CLIENT LIST", "LPUSH q x"], setup().detects(Rule::ProxiedNoOpsHaveReceipts)),
     ];
     for (lines, setup) in cases {
         setup.run(|cluster| {

@@ -90,6 +90,12 @@ impl Cluster {
         self.stall_end(self.latest_proxied(id));
     }
 
+    /// Resets the proxy's latest connection to a node.
+    pub fn reset_proxied(&self, id: u16) {
+        let end = self.latest_proxied(id);
+        network::with(|network| network.reset(end));
+    }
+
     /// Stops the proxy's tasks while `action` runs.
     pub fn pause_proxy(&self, action: impl FnOnce()) {
         IS_PAUSED.set(true);

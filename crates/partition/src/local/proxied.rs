@@ -13,7 +13,7 @@ use quorate_txn::protocol::Prepare;
 impl<M: StateMachine> LocalReplica<M> {
     /// Returns the window and the encoded receipts of a prepare, if it needs any here.
     ///
-    /// `replies` are those of a part that has run. Otherwise they are computed now: the keys stay
+    /// `replies` is set if the part has run. Otherwise they are computed now: the keys stay
     /// locked, so the commit gives the same ones.
     #[cold]
     pub(crate) fn proxy_receipts(

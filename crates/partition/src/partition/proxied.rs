@@ -65,7 +65,7 @@ impl<M: StateMachine> Partition<M> {
     /// Executes a fence, whose reply is an encoded [`FenceReply`].
     ///
     /// The first fence is only logged, because the window's writes pass until it is applied. A later
-    /// one waits for a new entry, so that the receipts of all those writes are applied too.
+    /// one waits for a new entry, so that the receipts of all such writes are applied too.
     pub(crate) fn fence(
         &mut self,
         window: WindowTag,

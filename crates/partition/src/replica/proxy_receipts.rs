@@ -42,7 +42,7 @@ const EXPIRED_MAX: usize = 256;
 #[derive(Clone, Debug, Default)]
 pub struct ProxyReceipts {
     users: BTreeMap<u64, UserLists>,
-    /// The receipts of prepared transactions, which count only if those commit.
+    /// The receipts of prepared transactions, which count only after a commit.
     pending: BTreeMap<TxnId, (WindowTag, ByteBuf)>,
 }
 
