@@ -79,7 +79,7 @@ fn start(options: &ProxyOptions) -> Result<()> {
     }
     let (seeds, dialler) = options.login.addresses_and_dialler().map_err(Error::Arguments)?;
     quorate_logging::init(options.log_level, Format::Text, wall_clock).map_err(Error::Arguments)?;
-    let files = raise_open_files_limit().map_or(usize::MAX, |limit| limit as usize);
+    let files = raise_open_files_limit().unwrap_or(usize::MAX);
     let settings = ProxySettings {
         seeds,
         tls: dialler.tls,

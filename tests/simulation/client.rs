@@ -411,7 +411,8 @@ impl Client {
                 }
                 broken => {
                     trace!(&self.name, "no reply from node {}", self.node);
-                    let is_visible = broken.is_some() && self.node == CLIENTS;
+                    let is_visible =
+                        self.node == CLIENTS && broken.is_some() && self.connection.is_some();
                     ensure!(
                         !is_visible || !self.context.must_hide_failures(CLIENTS, sent),
                         "invisible failover",

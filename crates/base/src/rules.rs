@@ -329,6 +329,10 @@ SealedPartitionsKeepOutcomes,
     ProxiedNoOpsHaveReceipts,
     /// A participant logs its replies with the prepare of a proxy's transaction.
     ProxiedTransactionsHaveReceipts,
+    /// The receipt of a proxy's script is logged in the table in which it was called.
+    ProxyReceiptsStayInTheirTable,
+    /// A proxy fences the unanswered writes of a client that has disconnected.
+    WritesOfClosedClientsAreFenced,
     /// A leader rejects the requests of a window that its proxy has given up.
     FencedWindowsAreRejected,
     /// A write that has waited for a lock is checked against the fence again.

@@ -5,6 +5,7 @@ use crate::effect::{CommandEffect, is_transient};
 use crate::protocol::{
     OpenQueue, Progress, StateChanges, ToProxy, WindowHeader, WindowId, WindowKind,
 };
+use crate::recovery::APPLIED;
 use quorate_base::ids::{TableIndex, TableSet};
 use quorate_base::rules::{Rule, enabled};
 use quorate_batch::tag::{ProxySession, WindowTag};
@@ -27,6 +28,8 @@ pub const IN_DOUBT: &[u8] =
 const OVERTAKEN: &[u8] =
     b"-TRYAGAIN a node was lost after a later command on the same key had run: \
     the command was not executed\r\n";
+
+const NOT_QUEUED: &[u8] = b"-ERR the transaction cannot be restored\r\n";
 
 /// The reply to a `PUBLISH` that may have run. Messages are delivered at most once.
 const NO_RECEIVERS: &[u8] = b":0\r\n";
@@ -107,8 +110,14 @@ impl ProxyLink {
     ) -> Option<&[u8]> {
         let number = self.next.saturating_add(gathered as u64);
         self.is_changed |= spec.data().is_none() && spec.callee().is_none();
-        if matches!(spec.run, Run::Control(Control::Multi)) && !is_queued {
+        let is_multi = matches!(spec.run, Run::Control(Control::Multi));
+        if is_multi && !is_queued {
             self.queue_since = number;
+        }
+        if self.window.kind == WindowKind::Requeue && !is_queued && !is_multi {
+            // `MULTI` has been rejected, so the command would run at once.
+            self.fail(ToProxy::Ended);
+            return Some(NOT_QUEUED);
         }
         if is_queued || !self.is_in_doubt(number) {
             return None;
@@ -130,8 +139,9 @@ impl ProxyLink {
             if spec.has(SELECTS_TABLE) {
                 table = table_index(argv.get(1)).unwrap_or(table);
             }
-            if spec.may_write() && (spec.data().is_some() || spec.callee().is_some()) {
-                writes = true;
+            if spec.data().is_some() || spec.callee().is_some() {
+                writes |= spec.may_write();
+                // The receipt may be due in a table that is only read.
                 match spec.writes_other_tables() {
                     true => tables = TableIndex::all().collect(),
                     false => tables.insert(table),
@@ -168,20 +178,36 @@ impl ProxyLink {
         Some(answer)
     }
 
-    /// Examines the reply to the request that follows `position` unanswered ones.
+    /// Examines the reply to the request that follows `position` unanswered ones. It is the end of
+    /// `out`, from the offset `start`.
     #[inline]
-    pub fn on_reply(&mut self, position: usize, reply: &[u8]) {
+    pub fn on_reply(&mut self, position: usize, out: &mut Vec<u8>, start: usize) {
+        let (reply, number) = (&out[start..], self.next.saturating_add(position as u64));
         if reply.first() != Some(&b'-') || self.failure.is_some() {
             return;
         }
-        let is_replayed = self.replayed.contains(&self.next.saturating_add(position as u64));
+        let is_replayed = self.replayed.contains(&number);
         let may_retry =
             self.window.kind != WindowKind::Requests || !self.window.is_final && !is_replayed;
         if is_transient(reply) && may_retry {
             self.failure = Some(ToProxy::Failed);
         } else if self.window.kind == WindowKind::Setup {
             self.failure = Some(ToProxy::Ended);
+        } else if !is_replayed && self.has_run(number) {
+            // This node has rejected a request that the lost one ran, perhaps after a change of the ACL.
+            out.truncate(start);
+            out.extend_from_slice(APPLIED);
         }
+    }
+
+    fn has_run(&self, number: u64) -> bool {
+        self.window.recovered.as_ref().is_some_and(|outcome| outcome.answers.contains_key(&number))
+    }
+
+    /// Returns whether an earlier node may have queued the window's commands. A full node must then
+    /// queue them too, because their transaction may have run.
+    pub fn is_repeating(&self) -> bool {
+        self.window.kind == WindowKind::Requeue || self.window.recovered.is_some()
     }
 
     /// Makes the connection end with this message, before any further request runs.

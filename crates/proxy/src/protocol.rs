@@ -1,7 +1,7 @@
 //! The messages between a proxy and a node, on the node's client port.
 //!
 //! The proxy sends RESP: its client's requests unchanged, and its own messages as the command
-//! `(proxy)` with one MessagePack argument. After a [`ToNode::Hello`], the node sends *frames*:
+//! `(proxy)`, whose arguments are MessagePack. After a [`ToNode::Hello`], the node sends *frames*:
 //!
 //! ```text
 //! | kind, 1 | length, 4, little-endian | content |
@@ -17,10 +17,14 @@ use quorate_pubsub::TopicKind;
 use quorate_resp::encode_request;
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
+use smallvec::SmallVec;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The name of the command that carries a [`ToNode`].
 const COMMAND: &[u8] = b"(proxy)";
+
+/// The size in bytes of a message's pieces. No node has a lower limit on an argument.
+const ARGUMENT_BYTES_MAX: usize = 1 << 20;
 
 /// The interval in ms at which a node sends its status, while the proxy waits for anything.
 pub const HEARTBEAT_MS: u64 = 250;
@@ -233,12 +237,18 @@ pub struct StateChanges {
 impl ToNode {
     /// Appends the message as a RESP request.
     pub fn write(&self, out: &mut Vec<u8>) {
-        encode_request(&[COMMAND, &encode(self)], out);
+        let message = encode(self);
+        let arguments = [COMMAND].into_iter().chain(message.chunks(ARGUMENT_BYTES_MAX));
+        encode_request(&SmallVec::<[&[u8]; 2]>::from_iter(arguments), out);
     }
 
     /// Returns the message in a request, or `None` if it is any other request.
     pub fn read(argv: Argv<'_>) -> Option<ToNode> {
-        (argv.len() == 2 && argv.name() == COMMAND).then(|| decode(argv.get(1)))?
+        match argv.len() {
+            _ if argv.name() != COMMAND => None,
+            2 => decode(argv.get(1)),
+            _ => decode(&Vec::from_iter(argv.from(1)).concat()),
+        }
     }
 }
 

@@ -27,7 +27,8 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 /// The answer of a request that has run, if its own answer cannot be returned.
-const APPLIED: &[u8] = b"-UNKNOWN the write was applied, but its reply was lost with a node\r\n";
+pub(crate) const APPLIED: &[u8] =
+    b"-UNKNOWN the write was applied, but its reply was lost with a node\r\n";
 
 /// The rule that merges the replies of a transaction's parts. Each flag selects RESP3.
 #[derive(Debug, Serialize, Deserialize)]
@@ -102,17 +103,20 @@ pub fn tag_transaction(work: &mut TxnRequest, rule: &MergeRule, window: WindowTa
 /// the transaction's first `parts`.
 ///
 /// It belongs to the first call's table, where a recovery will look. The scripts themselves may use
-/// no key at all, or only those of other tables.
+/// no key at all, or only keys of other tables. An eventual table has no keeper.
 pub fn receipt_keeper(
     calls: &CallList,
     parts: &mut BTreeMap<PartitionId, TxnPart>,
     place: &RoutingContext<'_>,
-) -> PartitionId {
+) -> Option<PartitionId> {
     let table = calls.ops().heads().next().map(|head| head.table).unwrap_or_default();
+    if place.slot_map.is_eventual(table) {
+        return None;
+    }
     let own = place.slot_map.partitions_of(table);
     let keeper = own.iter().find(|id| parts.contains_key(id)).unwrap_or(own.first());
     parts.entry(keeper).or_default();
-    keeper
+    Some(keeper)
 }
 
 /// Returns the tag for the commit of a job, whose calls have the numbers in `tag`. All calls of a

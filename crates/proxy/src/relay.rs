@@ -155,6 +155,8 @@ pub struct Relay {
     retry_at: u64,
     /// The time at which the client closed its sending half.
     input_ended_at: Option<u64>,
+    /// Whether the client is gone, and the relay only has to fence its last window.
+    is_orphan: bool,
 }
 
 impl Relay {
@@ -187,6 +189,7 @@ impl Relay {
             silences: 0,
             retry_at: 0,
             input_ended_at: None,
+            is_orphan: false,
         }
     }
 
@@ -282,6 +285,19 @@ impl Relay {
         (self.next, self.stage) = (1, RelayStage::Closed);
     }
 
+    /// Returns a relay without a client that fences the last window, if its writes may still run. The
+    /// application may have timed out, and a late write would overwrite its newer ones.
+    pub fn orphan(&mut self) -> Option<Relay> {
+        let sent = self.sent.filter(|sent| sent.plan.writes);
+        let SavedState { login, settings, .. } = std::mem::take(&mut self.state);
+        Some(Relay {
+            sent: Some(sent.filter(|_| enabled(Rule::WritesOfClosedClientsAreFenced))?),
+            state: SavedState { login, settings, ..SavedState::default() },
+            is_orphan: true,
+            ..Relay::new(self.client.clone(), self.nonce)
+        })
+    }
+
     /// Takes the next steps, and returns the caller's.
     pub fn advance(
         &mut self,
@@ -321,7 +337,7 @@ impl Relay {
     }
 
     fn needs_node(&self) -> bool {
-        self.has_requests() || self.state.is_listening
+        self.has_requests() || self.state.is_listening || self.is_orphan
     }
 
     fn is_final(&self, directory: &Directory, now: u64) -> bool {
@@ -445,6 +461,9 @@ impl Relay {
     }
 
     fn on_recovered(&mut self, mut outcome: Box<Recovered>, floor: u64) {
+        if self.is_orphan {
+            return self.stage = RelayStage::Closed;
+        }
         if let Some(earlier) = self.recovered.take() {
             outcome.end = outcome.end.max(earlier.end);
             outcome.answers.extend(earlier.answers);
@@ -575,7 +594,7 @@ impl Relay {
             (ToProxy::Recovered { outcome, is_complete, floor }, RelayStage::Recovering)
                 if is_complete || self.is_final(directory, now) =>
             {
-                counts.recovered += outcome.answers.len() as u64;
+                counts.recovered += outcome.answers.len() as u64 * u64::from(!self.is_orphan);
                 self.on_recovered(outcome, floor);
             }
             (
@@ -584,7 +603,7 @@ impl Relay {
             ) => self.abandon(NOT_RESTORED, counts),
             (ToProxy::Ended, _) => {
                 self.flush();
-                self.stage = RelayStage::Closed;
+                (self.sent, self.stage) = (None, RelayStage::Closed);
             }
             (ToProxy::Returned, stage) => {
                 self.sent.take_if(|_| stage == RelayStage::Running);
@@ -681,7 +700,7 @@ impl Relay {
         for number in self.next..self.requests.end() {
             self.to_client.extend_from_slice(if number < doubt_end { IN_DOUBT } else { error });
         }
-        counts.abandoned += 1;
+        counts.abandoned += u64::from(!self.is_orphan);
         self.stage = RelayStage::Closed;
     }
 }

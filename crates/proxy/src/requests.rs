@@ -9,6 +9,7 @@ use foldhash::fast::FixedState;
 use hashbrown::HashSet;
 use quorate_base::rules::{Rule, enabled};
 use quorate_commands::argv::Argv;
+use quorate_commands::describe::visit_keys;
 use quorate_commands::spec::{self, BLOCKING, Control, NO_AUTH, Run, SELECTS_TABLE, Spec};
 use quorate_resp::{Limits, ProtocolError, RequestParser};
 use smallvec::SmallVec;
@@ -31,7 +32,7 @@ const LIMITS: Limits = Limits {
 /// The capacity in bytes that an empty buffer keeps.
 pub(crate) const RETAINED_BYTES: usize = 16 << 10;
 
-/// The hashes of some keys, or all keys.
+/// The hashes of the keys that a request names, and whether it may use any other key too.
 #[derive(Clone, Debug, Default)]
 struct KeyHashes {
     hashes: SmallVec<[u64; 2]>,
@@ -87,11 +88,11 @@ pub(crate) struct Requests {
 
 impl KeyHashes {
     fn of(spec: &Spec, argv: Argv<'_>) -> KeyHashes {
-        if !spec.has_fixed_keys() || !spec.accepts_arity(argv.len()) {
-            return KeyHashes { hashes: SmallVec::new(), is_all: true };
+        let (mut hashes, is_valid) = (SmallVec::new(), spec.accepts_arity(argv.len()));
+        if is_valid {
+            visit_keys(spec, argv, &mut |key| hashes.push(FixedState::default().hash_one(key)));
         }
-        let hash = |at| FixedState::default().hash_one(argv.get(at));
-        KeyHashes { hashes: spec.keys.positions(argv.len()).map(hash).collect(), is_all: false }
+        KeyHashes { hashes, is_all: !is_valid || !spec.has_fixed_keys() }
     }
 }
 
@@ -109,9 +110,11 @@ impl KeyUnion {
     }
 
     fn overlaps(&self, keys: &KeyHashes) -> bool {
-        self.is_all
-            || keys.is_all && !self.hashes.is_empty()
-            || keys.hashes.iter().any(|hash| self.hashes.contains(hash))
+        self.is_all || keys.is_all && !self.hashes.is_empty() || self.has_named(keys)
+    }
+
+    fn has_named(&self, keys: &KeyHashes) -> bool {
+        keys.hashes.iter().any(|hash| self.hashes.contains(hash))
     }
 }
 
@@ -274,7 +277,7 @@ impl Requests {
             let number = first + index as u64;
             if recovered.answers.contains_key(&number) {
                 written.add(&request.keys);
-            } else if request.writes && !request.is_queued && written.overlaps(&request.keys) {
+            } else if request.writes && !request.is_queued && written.has_named(&request.keys) {
                 recovered.overtaken.insert(number);
             }
         }
@@ -348,10 +351,11 @@ mod tests {
 
     #[test]
     fn write_that_a_later_one_has_overtaken_is_not_repeated() {
-        let requests = parse(&["SET a 1", "SET b 1", "DEL a", "SET a 2"]);
-        let mut recovered = Recovered { end: 5, ..Recovered::default() };
-        recovered.answers.insert(3, b":0\r\n".to_vec().into());
+        let requests =
+            parse(&["SET a 1", "LMPOP 1 b LEFT", "EVAL x 1 c", "EVAL x 1 a", "DEL a", "SET a 2"]);
+        let mut recovered = Recovered { end: 7, ..Recovered::default() };
+        recovered.answers.insert(5, b":0\r\n".to_vec().into());
         requests.refuse_overtaken(1, &mut recovered);
-        assert_eq!(Vec::from_iter(recovered.overtaken), [1]);
+        assert_eq!(Vec::from_iter(recovered.overtaken), [1, 4]);
     }
 }

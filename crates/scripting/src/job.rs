@@ -216,7 +216,7 @@ impl Job {
 
     /// Returns the partition that holds all keys so far, if there is one and the calls must commit
     /// together. A long program is then better off [in place](crate::long).
-    pub(crate) fn home(&self) -> Option<PartitionId> {
+    pub fn home(&self) -> Option<PartitionId> {
         self.locked.home().filter(|_| !self.may_split() && self.stopped.is_empty())
     }
 

@@ -48,7 +48,8 @@ pub struct ProgramRoutes<'a> {
     pub own_lane: u16,
     /// The lane that leads to no Bucket. Its programs run under locks.
     pub locks_lane: u16,
-    /// Whether every script needs a receipt in a partition of its table, even one without keys.
+    /// Whether every script needs a receipt in a partition of its table. One that declares no key then
+    /// runs under locks, because its predicted keys may all be in other tables.
     pub needs_receipts: bool,
 }
 
@@ -70,12 +71,11 @@ impl ProgramRoutes<'_> {
             PartitionRoute { lane, is_logged: false, is_here: true } => Site::Bucket(lane),
             _ => Site::Leader(id),
         });
-        let keyless = if self.needs_receipts { Site::Locks } else { Site::Bucket(self.own_lane) };
-        let site = sites.next().unwrap_or(keyless);
+        let site = sites.next().unwrap_or(Site::Bucket(self.own_lane));
         // Do not depend on a leader because of predicted keys alone: only the path with locks can
         // retry without the prediction.
-        let is_known =
-            !matches!(site, Site::Leader(_)) || ScriptCall::declared(call).next().is_some();
+        let needs_key = self.needs_receipts || matches!(site, Site::Leader(_));
+        let is_known = !needs_key || ScriptCall::declared(call).next().is_some();
         if is_known && sites.all(|other| other == site) { site } else { Site::Locks }
     }
 
@@ -86,7 +86,8 @@ impl ProgramRoutes<'_> {
         let has_home = calls.bytes() <= IN_PLACE_BYTES_MAX
             && calls.iter().all(|call| {
                 let Some((spec, _, op)) = ScriptCall::command(&call) else {
-                    return self.partitions_of(&call).all(&mut is_home);
+                    return (!self.needs_receipts || ScriptCall::declared(&call).next().is_some())
+                        && self.partitions_of(&call).all(&mut is_home);
                 };
                 // Only the commit protocol undoes the other commands when one fails.
                 if is_all_or_nothing(op.head.code) {

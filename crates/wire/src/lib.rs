@@ -460,6 +460,7 @@ impl PacketBounds {
                 | Refusal::DiskAlarm
                 | Refusal::ReadOnly
                 | Refusal::Loading
+                | Refusal::Fenced
                 | Refusal::Exhausted => Ok(()),
                 other => Err(InvalidMessage(format!("invalid reason for a rejection: {other:?}"))),
             },

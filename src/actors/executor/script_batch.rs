@@ -8,6 +8,7 @@ use crate::actors::time_slice::{TimeSlice, await_long_slice, long_slice};
 use crate::actors::worker::{ScriptClient, ScriptTxnResult, WorkerState};
 use futures::future::join_all;
 use quorate_base::ids::{PartitionId, TableIndex, TxnId};
+use quorate_base::rules::{Rule, enabled};
 use quorate_batch::Replies;
 use quorate_batch::refusal::Refusal;
 use quorate_batch::retry::{RetryBudget, WaitLimits};
@@ -152,7 +153,7 @@ pub(super) async fn run(
         let has_predictions = predictions.borrow().expects_more(&calls);
         let mut parts = predictions.borrow().initial_locks(&calls, &place);
         Job::watch(&calls, watched.clone().unwrap_or_default(), &mut parts);
-        let keeper = terms.tag.map(|_| receipt_keeper(&calls, &mut parts, &place));
+        let keeper = terms.tag.and_then(|_| receipt_keeper(&calls, &mut parts, &place));
         let job = Job::new(calls.clone(), mode, &worker.scripts.evaluator.borrow());
         let (sender, events) = mpsc::unbounded_channel();
         let limits = match job.fails_fast() {
@@ -212,7 +213,12 @@ impl BatchDriver<'_> {
     async fn drive(&mut self, first: BTreeMap<PartitionId, TxnPart>) -> Result<(), TxnResult> {
         let mut needs = if first.is_empty() { self.run_here() } else { JobStep::Keys(first) };
         loop {
-            if let Some(reason) = self.time.interruption(&self.job, &needs, self.terms.may_return) {
+            // A long program logs its receipt in its home, where a recovery may not look.
+            let keeps_receipt = self.keeper.is_none()
+                || self.keeper == self.job.home()
+                || !enabled(Rule::ProxyReceiptsStayInTheirTable);
+            let may_return = self.terms.may_return && keeps_receipt;
+            if let Some(reason) = self.time.interruption(&self.job, &needs, may_return) {
                 needs = JobStep::Abort(Refusal::Busy);
                 if let Interruption::Return(home) = reason {
                     self.home = Some(home);

@@ -12,7 +12,7 @@ use quorate_base::ids::{PartitionId, TableIndex, TableSet};
 use quorate_batch::machine::StateMachine;
 use quorate_batch::refusal::Refusal;
 use quorate_batch::retry::RetryBudget;
-use quorate_batch::{Batch, Op, Replies};
+use quorate_batch::{Batch, Op, OpHead, Replies};
 use quorate_cluster::presence::Period;
 use quorate_commands::Redis;
 use quorate_commands::scripts::CALL;
@@ -101,7 +101,10 @@ impl Caller {
             drop(programs);
             return commit(&mut request, (allowance, period), tag, worker).await;
         }
-        let scripts = (!is_transaction(&first)).then_some(programs.len());
+        // The receipts of one transaction are logged in one table.
+        let may_join = |head: &OpHead| programs.tag.is_none() || head.table == first.head.table;
+        let scripts =
+            (!is_transaction(&first)).then(|| programs.heads().take_while(may_join).count());
         let (mut attempts, mut begun) = (Attempts::new(scripts, home), Instant::now());
         loop {
             let declares = |id| declares_key_in(&first, id, &worker.setup.slot_map);

@@ -4,7 +4,7 @@ use super::Proxy;
 use super::upstream::{Written, connect, poll_read};
 use crate::net::credentials::random;
 use crate::net::listen::{SocketAddr, TcpStream};
-use futures::future::{FutureExt, LocalBoxFuture};
+use futures::future::{FutureExt, LocalBoxFuture, join};
 use quorate_proxy::protocol::SILENCE_MS;
 use quorate_proxy::relay::{Relay, RelayStep};
 use quorate_transport::stream::{Reader, Stream, Writer};
@@ -25,12 +25,18 @@ enum Upstream {
     Open(Reader, Writer, Written),
 }
 
-struct ClientTask<'a> {
-    proxy: &'a Proxy,
-    relay: Relay,
+/// The connection from a client.
+struct Downstream {
     reader: Reader,
     writer: Writer,
     written: Written,
+}
+
+struct ClientTask<'a> {
+    proxy: &'a Proxy,
+    relay: Relay,
+    /// The client, unless the relay is an [orphan](Relay::orphan).
+    client: Option<Downstream>,
     upstream: Upstream,
     timer: Pin<Box<Sleep>>,
     /// The time for which `timer` is set, if it is.
@@ -45,23 +51,28 @@ pub(super) async fn serve(socket: TcpStream, address: SocketAddr, proxy: &Proxy)
     let _ = socket.set_nodelay(true);
     let (reader, writer) = Stream::Plain(socket).split();
     let name = if address.port() == 0 { "unix".to_owned() } else { address.to_string() };
-    let mut task = ClientTask {
-        proxy,
-        relay: Relay::new(name, u64::from_le_bytes(random()?)),
-        reader,
-        writer,
-        written: Written::default(),
-        upstream: Upstream::None,
-        timer: Box::pin(sleep(Duration::ZERO)),
-        timer_due: None,
-        charged: 0,
-    };
-    poll_fn(|context| task.poll(context)).await?;
+    let relay = Relay::new(name, u64::from_le_bytes(random()?));
+    let client = Downstream { reader, writer, written: Written::default() };
+    let mut task = ClientTask::new(proxy, relay, Some(client));
+    let served = poll_fn(|context| task.poll(context)).await;
     task.upstream = Upstream::None;
-    timeout(LINGER, task.linger()).await?
+    let mut orphan = task.relay.orphan().map(|relay| ClientTask::new(proxy, relay, None));
+    let fence =
+        poll_fn(|context| orphan.as_mut().map_or(Poll::Ready(Ok(())), |own| own.poll(context)));
+    let close = async move {
+        served?;
+        timeout(LINGER, task.linger()).await?
+    };
+    let (closed, fenced) = join(close, fence).await;
+    closed.and(fenced)
 }
 
-impl ClientTask<'_> {
+impl<'a> ClientTask<'a> {
+    fn new(proxy: &'a Proxy, relay: Relay, client: Option<Downstream>) -> ClientTask<'a> {
+        let (upstream, timer) = (Upstream::None, Box::pin(sleep(Duration::ZERO)));
+        ClientTask { proxy, relay, client, upstream, timer, timer_due: None, charged: 0 }
+    }
+
     /// Moves bytes until nothing is ready. Completes when the connection must close.
     fn poll(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let now = self.proxy.now();
@@ -86,7 +97,9 @@ impl ClientTask<'_> {
             }
             let wanted = (self.relay.wants_requests(), self.relay.wants_replies());
             let is_lost = self.write_node(now, context);
-            let _ = self.written.poll(&self.writer, &mut self.relay.to_client, context)?;
+            if let Some(Downstream { writer, written, .. }) = &mut self.client {
+                let _ = written.poll(writer, &mut self.relay.to_client, context)?;
+            }
             let is_unblocked = wanted != (self.relay.wants_requests(), self.relay.wants_replies());
             if !has_read && !is_new && !is_lost && !is_unblocked && !self.set_timer(now, context) {
                 return Poll::Pending;
@@ -96,11 +109,11 @@ impl ClientTask<'_> {
 
     /// Returns whether there was input.
     fn read_client(&mut self, now: u64, context: &mut Context<'_>) -> io::Result<bool> {
-        if !self.relay.wants_requests() {
+        let Some(client) = self.client.as_mut().filter(|_| self.relay.wants_requests()) else {
             return Ok(false);
-        }
+        };
         let mut scratch = self.proxy.scratch.borrow_mut();
-        let Poll::Ready(bytes) = poll_read(&mut self.reader, &mut scratch, context)? else {
+        let Poll::Ready(bytes) = poll_read(&mut client.reader, &mut scratch, context)? else {
             return Ok(false);
         };
         self.relay.on_client_input(bytes, now);
@@ -181,19 +194,18 @@ impl ClientTask<'_> {
         {
             log::warn!(target: "proxy", "disconnecting a client with {own} bytes of buffers: the total exceeds --max-memory");
             self.relay.on_exhausted();
-            self.written = Written::default();
+            self.client.iter_mut().for_each(|client| client.written = Written::default());
         }
     }
 
     /// Writes the last replies, and waits for the client to close. Closing with unread input would
     /// reset the connection, and the client could lose the replies.
     async fn linger(&mut self) -> io::Result<()> {
-        poll_fn(|context| self.written.poll(&self.writer, &mut self.relay.to_client, context))
-            .await?;
-        self.writer.close();
+        let Some(Downstream { reader, writer, written }) = &mut self.client else { return Ok(()) };
+        poll_fn(|context| written.poll(writer, &mut self.relay.to_client, context)).await?;
+        writer.close();
         let mut discard = |context: &mut Context<'_>| {
-            poll_read(&mut self.reader, &mut self.proxy.scratch.borrow_mut(), context)
-                .map_ok(<[u8]>::len)
+            poll_read(reader, &mut self.proxy.scratch.borrow_mut(), context).map_ok(<[u8]>::len)
         };
         while poll_fn(&mut discard).await? > 0 {}
         Ok(())

@@ -15,6 +15,8 @@ pub(super) async fn connect(
     tls: Option<TlsClient>,
 ) -> io::Result<(Reader, Writer)> {
     let socket = dial(&host, port).await?;
+    // After a normal close, the kernel would keep sending requests that the proxy has given up.
+    socket.set_zero_linger()?;
     Ok(match tls {
         Some(tls) => tls.connect(&host, socket).await?.split(),
         None => Stream::Plain(socket).split(),

@@ -82,7 +82,7 @@ fn with_routes<T>(
         route_of: &route_of,
         own_lane: worker.routes.own() as u16,
         locks_lane: locks_lane as u16,
-        needs_receipts: state.proxied.is_some() && worker.has_receipts(state.client.table),
+        needs_receipts: state.proxied.is_some(),
     })
 }
 

@@ -123,7 +123,7 @@ impl Session {
                 None => out.extend_from_slice(state.watching.on_reply(position, answer)),
             }
             if let Some(proxied) = &mut state.proxied {
-                proxied.link.on_reply(position, &out[start..]);
+                proxied.link.on_reply(position, out, start);
             }
             if !is_wanted {
                 out.truncate(start);
@@ -186,7 +186,7 @@ impl Session {
     pub(super) async fn write_out_from(&mut self, start: usize) -> io::Result<()> {
         self.worker.statistics.note_reply(self.state.client.last, &self.out[start..]);
         if let Some(proxied) = &mut self.state.proxied {
-            proxied.link.on_reply(0, &self.out[start..]);
+            proxied.link.on_reply(0, &mut self.out, start);
             proxied.link.advance(1);
         }
         if self.mute {

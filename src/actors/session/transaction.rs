@@ -36,7 +36,8 @@ pub(super) fn enqueue(
     let limits = QueueLimits {
         key_bytes: worker.setup.limits.key,
         bytes: worker.setup.limits.transaction,
-        is_full: grows_when_full(spec, argv, table, worker),
+        is_full: grows_when_full(spec, argv, table, worker)
+            && !state.proxied.as_ref().is_some_and(|proxied| proxied.link.is_repeating()),
     };
     let sized = worker.node.with_block_size(spec, argv);
     queue.enqueue(spec, sized.as_ref().map_or(argv, |sized| sized.argv()), limits, reply);

@@ -153,6 +153,65 @@ fn long_script_runs_once() {
     });
 }
 
+/// Table 1 has no log, table 2 is eventual, and table 3 has a partition of its own.
+#[test]
+fn programs_that_use_other_tables_run_once() {
+    let tables = "tables: [{ index: 1, replicas: 1, durability: none }, { index: 2, mode: eventual }, \
+        { index: 3, placement: jobs }]";
+    let setup = || Setup::elastic().with(tables);
+    for (table, setup) in [(1, setup()), (3, setup().detects(Rule::ProxyReceiptsStayInTheirTable))]
+    {
+        setup.run(|cluster| {
+            let mut client = begin(cluster);
+            let body = format!("r('SELECT', {table}) local n = r('INCR', 'n') work(40) return n");
+            // The second call has a prediction of its keys.
+            for expected in ["1", "2"] {
+                cluster.lose_proxied_replies(node_of(&mut client));
+                client.send_words(&eval(&body, &[]));
+                assert_eq!(client.reply(), expected);
+            }
+        });
+    }
+    setup().run(|cluster| {
+        let mut client = begin(cluster);
+        assert_eq!(client.pipeline(&["SELECT 2", "EVAL return(1) 1 k", "SELECT 0"]).len(), 3);
+        let lines = ["MULTI", "SELECT 1", "DBSIZE", "SELECT 0", "INCR n", "EXEC"];
+        cluster.lose_proxied_replies(node_of(&mut client));
+        assert!(client.pipeline(&lines)[5].starts_with("-UNKNOWN"));
+        assert_eq!(client.call("GET n"), "\"1\"");
+    });
+}
+
+#[test]
+fn request_that_has_run_is_not_reported_as_rejected() {
+    setup().run(|cluster| {
+        assert_eq!(cluster.call(1, "ACL SETUSER ann on >secret ~* +@all"), "OK");
+        let (mut client, mut queueing) = (begin(cluster), client_at(cluster, 1));
+        assert_eq!(client.call("AUTH ann secret"), "OK");
+        assert_eq!(queueing.pipeline(&["AUTH ann secret", "MULTI", "DEL n"])[2], "QUEUED");
+        send_unanswered(cluster, &mut client, &["INCR n", "MULTI", "INCR n", "EXEC"]);
+        assert_eq!(cluster.call(2, "ACL SETUSER ann -incr -multi"), "OK");
+        cluster.kill(1);
+        let replies = [(); 4].map(|()| client.reply());
+        assert!([0, 3].iter().all(|at| replies[*at].starts_with("-UNKNOWN the write was applied")));
+        // Without its `MULTI`, a queued command must not be sent again.
+        assert!(queueing.call("DISCARD").starts_with("-ERR a node was lost"));
+        assert_eq!(cluster.call(2, "GET n"), "\"2\"");
+    });
+}
+
+#[test]
+fn recovered_replies_may_exceed_the_limit_on_a_value() {
+    setup().with("limits: { value: 1MiB }").run(|cluster| {
+        let (mut client, job) = (begin(cluster), "x".repeat(400_000));
+        assert_eq!(client.call(&format!("RPUSH jobs {job} {job} {job} last")), "4");
+        send_unanswered(cluster, &mut client, &["LPOP jobs"; 3]);
+        cluster.kill(1);
+        assert!((0..3).all(|_| client.reply().len() == job.len() + 2));
+        assert_eq!(client.call("LLEN jobs"), "1");
+    });
+}
+
 #[test]
 fn requests_across_partitions_run_once_even_if_their_partitions_are_merged_meanwhile() {
     let add =
@@ -248,6 +307,7 @@ fn assert_late_request_is_rejected(cluster: &Cluster, key: &str) {
     cluster.heal();
     cluster.advance(seconds(1));
     assert_eq!(cluster.call(1, &format!("GET {key}")), "\"1\"");
+    assert!(!cluster.log(1).contains("lost node"));
 }
 
 #[test]
@@ -266,6 +326,20 @@ fn request_that_the_proxy_has_given_up_never_runs() {
             "[1 1 1]"
         );
         assert_late_request_is_rejected(cluster, &keys[0]);
+    });
+}
+
+#[test]
+fn request_of_a_client_that_has_disconnected_never_runs() {
+    setup().detects(Rule::WritesOfClosedClientsAreFenced).run(|cluster| {
+        let mut client = begin(cluster);
+        cluster.delay_proxied_requests(1);
+        client.send("SET n stale");
+        cluster.advance(ms(100));
+        drop(client);
+        assert_eq!(cluster.connect_to_proxy().call("SET n 1"), "OK");
+        cluster.advance(seconds(2));
+        assert_late_request_is_rejected(cluster, "n");
     });
 }
 
@@ -315,7 +389,10 @@ fn write_that_waits_for_a_lock_is_fenced_too() {
 #[test]
 fn repeated_command_does_not_see_a_later_write_of_its_pipeline() {
     let cases = [
-        (["GET n", "CLIENT LIST", "INCR n"], setup().detects(Rule::WindowsEndBeforeConflictingWrites)),
+        (
+            ["GET n", "CLIENT LIST", "INCR n"],
+            setup().detects(Rule::WindowsEndBeforeConflictingWrites),
+        ),
         (["RPOP q", "CLIENT LIST", "LPUSH q x"], setup().detects(Rule::ProxiedNoOpsHaveReceipts)),
     ];
     for (lines, setup) in cases {

@@ -1,9 +1,9 @@
 //! The state machine, which runs operations in a partition and estimates their cost.
 
-use super::{CODES, Redis, WRITE, by_code, effects, spec_of, traits_of};
+use super::{CODES, Redis, Spec, WRITE, by_code, effects, spec_of, traits_of};
 use crate::call::Call;
 use crate::command::{
-    COPIES_VALUE, GROWS_VALUES, READS_CLOCK, RETURNS_VALUES, SCANS_VALUES, SORTS,
+    COPIES_VALUE, Data, GROWS_VALUES, READS_CLOCK, RETURNS_VALUES, SCANS_VALUES, SORTS,
 };
 use crate::error::refusal_text;
 use crate::events::{self, default_event};
@@ -19,6 +19,18 @@ use quorate_batch::{Batch, Op, OpCode, OpHead};
 use quorate_store::events::{CHANGED, EventCode};
 use quorate_store::tables::{Access, Tables};
 use quorate_store::waiters::WaitTarget;
+
+/// Runs a command's handler. An error replaces the reply, which starts at the offset `begun`.
+#[inline(always)]
+fn run_handler(spec: &'static Spec, data: &Data, call: &mut Call<'_>, begun: usize) {
+    let result = match call.tables.rule(call.table) {
+        None => (data.run)(call),
+        Some(rule) => eventual::run(spec, data, call, rule),
+    };
+    if let Err(error) = result {
+        call.reply.replace_by_error(begun, error.as_ref());
+    }
+}
 
 impl StateMachine for Redis {
     #[inline]
@@ -64,19 +76,11 @@ impl StateMachine for Redis {
         let OpHead { table, hash, partition, .. } = op.head;
         let begun = reply.bytes();
         let mut call = Call { args: op.args, table, hash, partition, now, tables, reply };
-        let run = |call: &mut Call<'_>| {
-            let result = match call.tables.rule(table) {
-                None => (data.run)(call),
-                Some(rule) => eventual::run(spec, data, call, rule),
-            };
-            if let Err(error) = result {
-                call.reply.replace_by_error(begun, error.as_ref());
-            }
-        };
         match call.tables.observers.is_recording_events() {
-            false => run(&mut call),
+            false => run_handler(spec, data, &mut call, begun),
             true => {
                 let event = OF_CODE[usize::from(op.head.code.0)];
+                let run = |call: &mut Call<'_>| run_handler(spec, data, call, begun);
                 events::run_with_events(spec, data, (op, event), &mut call, run);
             }
         }

@@ -90,6 +90,7 @@ impl Round {
             },
             own_lane: 0,
             locks_lane: LOCKS_LANE,
+            needs_receipts: false,
         };
         let Some(queued) = line.strip_prefix("MULTI ") else {
             let (spec, args) = request(line);

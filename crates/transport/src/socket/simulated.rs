@@ -109,6 +109,11 @@ impl TcpStream {
         Ok(())
     }
 
+    /// Has no effect, because a real network can deliver late packets even after a reset.
+    pub fn set_zero_linger(&self) -> io::Result<()> {
+        Ok(())
+    }
+
     pub fn local_addr(&self) -> io::Result<SocketAddr> {
         Ok(network::with(|network| network.address(self.0)))
     }
