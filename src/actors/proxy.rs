@@ -2,10 +2,12 @@
 //! [`quorate_proxy`] makes the decisions.
 
 mod client;
+mod memory;
 mod page;
 mod probe;
 mod upstream;
 
+use self::memory::BufferBudget;
 use crate::net::listen::{Acceptor, Listener, TcpListener};
 use quorate_proxy::directory::{Directory, NodeAddress};
 use quorate_proxy::relay::RelayCounts;
@@ -38,7 +40,7 @@ pub struct ProxySettings {
     pub wait: Duration,
     /// The most clients.
     pub clients_max: usize,
-    /// The size in bytes of all clients' buffers above which large ones are disconnected.
+    /// The size in bytes of all clients' buffers above which the largest client is disconnected.
     pub memory_max: usize,
 }
 
@@ -55,8 +57,7 @@ struct Proxy {
     directory: RefCell<Directory>,
     counts: RefCell<RelayCounts>,
     clients: Cell<usize>,
-    /// The size of the clients' buffers in bytes.
-    memory: Cell<usize>,
+    memory: RefCell<BufferBudget>,
     /// The buffer of every read. Its content is used before the task yields.
     scratch: RefCell<Box<[u8]>>,
 }
@@ -73,12 +74,12 @@ impl Proxy {
 pub async fn serve(settings: ProxySettings, listeners: Vec<Listener>, http: Option<TcpListener>) {
     let directory = Directory::new(settings.seeds.clone(), settings.wait.as_millis() as u64, 0);
     let proxy = Rc::new(Proxy {
+        memory: RefCell::new(BufferBudget::new(settings.memory_max)),
         settings,
         started: Instant::now(),
         directory: RefCell::new(directory),
         counts: RefCell::default(),
         clients: Cell::new(0),
-        memory: Cell::new(0),
         scratch: RefCell::new(vec![0; READ_BYTES].into()),
     });
     for listener in listeners {

@@ -469,6 +469,9 @@ impl Session {
             + working
             + buffers
             + queue.as_ref().map_or(0, Queue::bytes);
+        if let Some(proxied) = &self.state.proxied {
+            bytes += proxied.link.memory();
+        }
         if !watching.is_empty() {
             bytes += watching.memory(self.worker.router.node_count());
         }

@@ -47,7 +47,7 @@ struct ProxyOptions {
     /// Most clients at a time
     #[arg(long, value_name = "COUNT", default_value_t = 10_000)]
     max_clients: usize,
-    /// Size in MiB of all buffers, above which the clients with large ones are disconnected
+    /// Size in MiB of all buffers, above which the client with the largest is disconnected
     #[arg(long, value_name = "MIB", default_value_t = 1024, value_parser = clap::value_parser!(u32).range(1..))]
     max_memory: u32,
     /// Log level: off, error, warn, info, debug, trace

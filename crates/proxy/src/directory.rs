@@ -5,7 +5,7 @@
 //! health. An address that the proxy cannot reach, such as a pod's, is therefore never chosen.
 
 use crate::protocol::{Membership, ProxyStatus};
-use quorate_base::ids::{ClusterId, Millis};
+use quorate_base::ids::ClusterId;
 use std::collections::BTreeMap;
 
 /// The most addresses that a proxy watches.
@@ -59,8 +59,6 @@ pub struct Directory {
     leader: Option<(ClusterId, u16)>,
     /// The monotonic time in ms since which no node has served.
     outage_since: Option<u64>,
-    /// The latest time that a node has reported, and the monotonic time of that report.
-    time: (Millis, u64),
     /// The time in ms for which a client waits for a node before it gets errors.
     pub wait_ms: u64,
 }
@@ -70,7 +68,7 @@ impl Directory {
     pub fn new(seeds: Vec<NodeAddress>, wait_ms: u64, now: u64) -> Directory {
         let seed = KnownNode { condition: NodeCondition::Untried, identity: None, is_seed: true };
         let nodes = seeds.into_iter().map(|address| (address, seed)).collect();
-        Directory { nodes, leader: None, outage_since: Some(now), time: (Millis(0), now), wait_ms }
+        Directory { nodes, leader: None, outage_since: Some(now), wait_ms }
     }
 
     /// Returns each address with its node's condition.
@@ -93,11 +91,6 @@ impl Directory {
         self.outage_since.is_some_and(|since| now >= since + self.wait_ms)
     }
 
-    /// Estimates the cluster's wall clock.
-    pub fn time(&self, now: u64) -> Millis {
-        Millis(self.time.0.0.saturating_add(now.saturating_sub(self.time.1)))
-    }
-
     /// Returns whether a node of this cluster responds.
     pub fn reaches(&self, cluster: ClusterId) -> bool {
         self.nodes.values().any(|node| node.is_in(cluster) && node.condition != NodeCondition::Down)
@@ -111,7 +104,6 @@ impl Directory {
 
     /// Records a status that has arrived from `address`.
     pub fn on_status(&mut self, address: &NodeAddress, status: &ProxyStatus, now: u64) {
-        self.time = (status.time, now);
         let Some(node) = self.nodes.get_mut(address) else { return };
         node.condition =
             if status.is_serving { NodeCondition::Serving } else { NodeCondition::Unavailable };

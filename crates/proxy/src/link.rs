@@ -3,7 +3,8 @@
 
 use crate::effect::{CommandEffect, is_transient};
 use crate::protocol::{
-    OpenQueue, Progress, StateChanges, ToProxy, WindowHeader, WindowId, WindowKind,
+    OpenQueue, Progress, Recovered, StateChanges, ToProxy, WINDOW_REQUESTS_MAX, WindowHeader,
+    WindowId, WindowKind,
 };
 use crate::recovery::APPLIED;
 use quorate_base::ids::{TableIndex, TableSet};
@@ -29,7 +30,7 @@ const OVERTAKEN: &[u8] =
     b"-TRYAGAIN a node was lost after a later command on the same key had run: \
     the command was not executed\r\n";
 
-const NOT_QUEUED: &[u8] = b"-ERR the transaction cannot be restored\r\n";
+const OUT_OF_PLACE: &[u8] = b"-ERR the command does not belong in this window\r\n";
 
 /// The reply to a `PUBLISH` that may have run. Messages are delivered at most once.
 const NO_RECEIVERS: &[u8] = b":0\r\n";
@@ -79,17 +80,31 @@ impl ProxyLink {
     }
 
     /// Begins a window.
-    pub fn begin(&mut self, window: WindowHeader) {
+    pub fn begin(&mut self, mut window: WindowHeader) {
+        let is_excessive = |outcome: &mut Box<Recovered>| {
+            outcome.answers.len().max(outcome.overtaken.len()) > 2 * WINDOW_REQUESTS_MAX
+        };
+        if window.recovered.take_if(is_excessive).is_some() {
+            self.fail(ToProxy::Ended);
+        }
         (self.next, self.reported) = (window.id.first, window.id.first);
         self.is_changed |= window.kind == WindowKind::Setup;
         self.replayed.clear();
         self.window = window;
     }
 
+    /// Returns the memory of the recovered answers in bytes.
+    pub fn memory(&self) -> usize {
+        const ENTRY_BYTES: usize = 64;
+        self.window.recovered.as_ref().map_or(0, |outcome| {
+            let answers = outcome.answers.values().map(|answer| ENTRY_BYTES + answer.len());
+            answers.sum::<usize>() + ENTRY_BYTES * outcome.overtaken.len()
+        })
+    }
+
     /// Returns the identity of a window of this client's user.
     pub fn tag(&mut self, id: &WindowId, client: &Client) -> WindowTag {
-        let name =
-            if enabled(Rule::ProxyReceiptsBelongToTheirUser) { client.user_name() } else { b"" };
+        let name = owner_of_receipts(client);
         self.user.take_if(|(known, _)| **known != *name);
         let (_, user) = *self.user.get_or_insert_with(|| {
             let hash = Sha256::digest(name);
@@ -114,10 +129,14 @@ impl ProxyLink {
         if is_multi && !is_queued {
             self.queue_since = number;
         }
-        if self.window.kind == WindowKind::Requeue && !is_queued && !is_multi {
-            // `MULTI` has been rejected, so the command would run at once.
+        // If `MULTI` has been rejected, a queued command would run at once.
+        let is_unqueued = self.window.kind == WindowKind::Requeue && !is_queued && !is_multi;
+        // After a login within the window, the receipt would be logged for the earlier user.
+        let is_foreign = (spec.may_write() || spec.is_exec())
+            && self.user.as_ref().is_none_or(|(name, _)| **name != *owner_of_receipts(client));
+        if is_unqueued || is_foreign {
             self.fail(ToProxy::Ended);
-            return Some(NOT_QUEUED);
+            return Some(OUT_OF_PLACE);
         }
         if is_queued || !self.is_in_doubt(number) {
             return None;
@@ -189,7 +208,10 @@ impl ProxyLink {
         let is_replayed = self.replayed.contains(&number);
         let may_retry =
             self.window.kind != WindowKind::Requests || !self.window.is_final && !is_replayed;
-        if is_transient(reply) && may_retry {
+        // Another client's wrong passwords can delay the login.
+        let is_throttled =
+            self.window.kind == WindowKind::Setup && reply.starts_with(b"-TRYAGAIN ");
+        if is_transient(reply) && may_retry || is_throttled {
             self.failure = Some(ToProxy::Failed);
         } else if self.window.kind == WindowKind::Setup {
             self.failure = Some(ToProxy::Ended);
@@ -267,6 +289,7 @@ impl ProxyLink {
                 queue.check().map_or(OpenQueue::Aborted, |()| OpenQueue::Since(self.queue_since))
             }),
             is_watching: false,
+            written: client.written,
             is_listening: client.topics.any() || client.tracking.is_on || client.monitor,
             is_bound: client.tracking.redirect.is_some() || client.is_writable,
             changes,
@@ -276,6 +299,10 @@ impl ProxyLink {
     fn has_skip(&self) -> bool {
         self.settings.last().is_some_and(|last| last.ends_with(b"\nSKIP\r\n"))
     }
+}
+
+fn owner_of_receipts(client: &Client) -> &[u8] {
+    if enabled(Rule::ProxyReceiptsBelongToTheirUser) { client.user_name() } else { b"" }
 }
 
 /// Returns the reply to a command that leaves no receipt and may have run, unless it may run again.

@@ -13,6 +13,7 @@
 use quorate_base::ids::{ClusterId, Millis, TableSet};
 use quorate_batch::tag::{decode, encode};
 use quorate_commands::argv::Argv;
+use quorate_commands::client::WrittenTables;
 use quorate_pubsub::TopicKind;
 use quorate_resp::encode_request;
 use serde::{Deserialize, Serialize};
@@ -35,6 +36,14 @@ pub const SILENCE_MS: u64 = 1_000;
 
 /// The library name under which a node lists a proxy's own connection.
 pub const PROBE_NAME: &str = "quorate-proxy";
+
+/// The most requests in a window.
+pub(crate) const WINDOW_REQUESTS_MAX: usize = 1024;
+
+/// The furthest that a window's epoch and its stamp may be ahead of the node's clock, in ms. An epoch
+/// may come from another node, so its bound is about 140 years and tolerates any wrong clock.
+const EPOCH_LEAD_MS: u64 = 1 << 42;
+const STAMP_LEAD_MS: u64 = 60_000;
 
 /// The size of a frame's header in bytes.
 const HEADER_BYTES: usize = 5;
@@ -81,6 +90,8 @@ pub struct WindowHeader {
     pub has_lost_watch: bool,
     /// The time in ms that a blocking command has waited on earlier connections.
     pub waited_ms: u64,
+    /// For a setup, the tables that the client has written through earlier connections.
+    pub written: WrittenTables,
     /// The outcome of the earlier attempts.
     pub recovered: Option<Box<Recovered>>,
 }
@@ -92,7 +103,7 @@ pub struct WindowId {
     pub nonce: u64,
     /// The attempt.
     pub epoch: u64,
-    /// The proxy's estimate of the cluster's time.
+    /// The proxy's estimate of the node's time.
     pub stamp: Millis,
     /// The number of the first request. A client's requests are numbered from 1.
     pub first: u64,
@@ -100,6 +111,19 @@ pub struct WindowId {
     pub end: u64,
     /// The [`ProxyStatus::layout`] that the proxy knows. A node with another one starts nothing.
     pub layout: u64,
+}
+
+impl WindowId {
+    /// Returns whether the epoch leaves room for higher ones at the time `now`. An expired fence
+    /// rejects all of its user's epochs up to its own, so the highest number would block that user.
+    pub fn has_valid_epoch(&self, now: Millis) -> bool {
+        self.epoch <= now.0.saturating_add(EPOCH_LEAD_MS)
+    }
+
+    /// Returns whether a node may begin the window at the time `now`. Receipts expire by their stamp.
+    pub fn is_valid(&self, now: Millis) -> bool {
+        self.has_valid_epoch(now) && self.stamp.0 <= now.0.saturating_add(STAMP_LEAD_MS)
+    }
 }
 
 /// A window whose requests may have run.
@@ -208,6 +232,8 @@ pub struct Progress {
     /// Whether no other node can continue, for example because invalidations are redirected by
     /// client id.
     pub is_bound: bool,
+    /// The tables on which a `WAIT` would report.
+    pub written: WrittenTables,
     /// The changes since the last report.
     pub changes: Option<Box<StateChanges>>,
 }

@@ -22,8 +22,9 @@ use crate::protocol::{
     Recovered, SILENCE_MS, StateChanges, ToNode, ToProxy, WindowHeader, WindowId, WindowKind,
 };
 use crate::requests::{RETAINED_BYTES, Requests, WINDOW_BYTES, WindowPlan};
-use quorate_base::ids::{ClusterId, TableIndex};
+use quorate_base::ids::{ClusterId, Millis, TableIndex};
 use quorate_base::rules::{Rule, enabled, limit};
+use quorate_commands::client::WrittenTables;
 use quorate_commands::reply::Reply;
 use quorate_pubsub::TopicKind;
 use quorate_resp::encode_request;
@@ -46,6 +47,12 @@ const FINAL_MS: u64 = 5_000;
 
 /// The time in ms for which a blocking command may still succeed after its client's last byte.
 const HALF_CLOSE_MS: u64 = 250;
+
+/// The time in ms for which a client stays on the node that it has reached after a failure.
+const STAY_MS: u64 = 2_000;
+
+/// The time in ms within which the proxy reads a closed connection's last bytes, once its client does.
+const BACKLOG_MS: u64 = 5_000;
 
 const UNREACHABLE: &[u8] =
     b"-CLUSTERDOWN the proxy reaches no node: the command was not executed\r\n";
@@ -111,6 +118,7 @@ struct SavedState {
     is_watching: bool,
     is_listening: bool,
     is_bound: bool,
+    written: WrittenTables,
 }
 
 /// One client of a proxy.
@@ -133,6 +141,11 @@ pub struct Relay {
     /// The current or last node, and its latest status.
     node: Option<NodeAddress>,
     status: ProxyStatus,
+    status_at: u64,
+    /// The time before which the client does not move to the leader, which may just have rejected it.
+    stays_until: u64,
+    /// The time before which a closed connection counts as the result of the client's slow reading.
+    is_slow_until: u64,
     /// Whether the connection to `node` has ended, and the caller has yet to close it.
     must_disconnect: bool,
     frames: FrameReader,
@@ -175,6 +188,9 @@ impl Relay {
             setup_end: 0,
             node: None,
             status: ProxyStatus::default(),
+            status_at: 0,
+            stays_until: 0,
+            is_slow_until: 0,
             must_disconnect: false,
             frames: FrameReader::default(),
             pending: Vec::new(),
@@ -255,14 +271,14 @@ impl Relay {
         }
     }
 
-    /// Records that the connection to the node has broken, or could not be made.
-    pub fn on_node_lost(&mut self, directory: &mut Directory, counts: &mut RelayCounts, now: u64) {
+    /// Records that the connection to the node has broken, or could not be made. The cause may concern
+    /// only this client, so the directory is not changed.
+    pub fn on_node_lost(&mut self, counts: &mut RelayCounts, now: u64) {
         if matches!(self.stage, RelayStage::Detached | RelayStage::Closed) {
             return;
         }
-        self.node.iter().for_each(|node| directory.on_down(node, now));
         // The node disconnects a subscriber that falls behind. Resubscribing would hide its loss.
-        if self.state.is_listening && !self.wants_replies() {
+        if self.state.is_listening && now < self.is_slow_until {
             return self.stage = RelayStage::Closed;
         }
         self.fail_over(counts, now);
@@ -346,15 +362,18 @@ impl Relay {
     }
 
     /// Applies the timeouts, and ends a client whose input has ended.
-    fn check_time(&mut self, directory: &mut Directory, counts: &mut RelayCounts, now: u64) {
+    fn check_time(&mut self, directory: &Directory, counts: &mut RelayCounts, now: u64) {
         let is_quiet = matches!(self.stage, RelayStage::Detached | RelayStage::Closed)
             || self.stage == RelayStage::Idle && !self.state.is_listening;
+        if !self.wants_replies() {
+            self.is_slow_until = now + BACKLOG_MS;
+        }
         if is_quiet || !self.wants_replies() {
             self.last_input = now;
         } else if now >= self.last_input + (SILENCE_MS << self.silences.min(5)) {
             // The request itself may be stalling its nodes, so each gets longer than the last.
             self.silences += u32::from(self.stage == RelayStage::Running);
-            self.on_node_lost(directory, counts, now);
+            self.on_node_lost(counts, now);
         }
         if let Some(ended_at) = self.input_ended_at {
             // The client may have timed out, and sent its requests again on another connection.
@@ -425,7 +444,8 @@ impl Relay {
         self.to_node.clear();
         ToNode::Hello { client: Some(self.client.clone()) }.write(&mut self.to_node);
         let id = WindowId { first: 0, end: count, ..WindowId::default() };
-        ToNode::Window(WindowHeader { kind: WindowKind::Setup, id, ..WindowHeader::default() })
+        let (kind, written) = (WindowKind::Setup, self.state.written);
+        ToNode::Window(WindowHeader { kind, id, written, ..WindowHeader::default() })
             .write(&mut self.to_node);
         self.to_node.extend_from_slice(&setup);
         self.setup_end = count;
@@ -498,7 +518,11 @@ impl Relay {
     fn continue_on_node(&mut self, directory: &Directory, now: u64) {
         let is_final = self.is_final(directory, now);
         let condition = self.node.as_ref().and_then(|node| directory.condition(node));
+        // A change of node would abort a `WATCH`, or lose messages. Such a client waits for its own
+        // connection to fail, because the proxy's may have failed for another reason.
+        let is_settled = self.state.is_watching || self.state.is_listening;
         if condition != Some(NodeCondition::Serving)
+            && (condition != Some(NodeCondition::Down) || !is_settled)
             && (!is_final || directory.is_serving())
             && self.needs_node()
             && !self.state.is_bound
@@ -509,12 +533,10 @@ impl Relay {
             self.failing = None;
             return;
         }
-        // A change of node would abort a `WATCH`, or lose messages.
-        let SavedState { queue, is_watching, is_listening, is_bound, .. } = &self.state;
-        if queue.is_none()
-            && !is_watching
-            && !is_listening
-            && !is_bound
+        if self.state.queue.is_none()
+            && !is_settled
+            && !self.state.is_bound
+            && now >= self.stays_until
             && self.failing.is_none()
             && let Some(own) = &self.status.membership
             && own
@@ -523,7 +545,8 @@ impl Relay {
         {
             return self.detach();
         }
-        let (plan, stamp) = (self.requests.plan(self.next), directory.time(now));
+        let plan = self.requests.plan(self.next);
+        let stamp = Millis(self.status.time.0.saturating_add(now - self.status_at));
         if self.epoch == 0 {
             self.epoch = stamp.0.max(1);
         }
@@ -536,6 +559,7 @@ impl Relay {
             has_lost_watch: self.has_lost_watch && enabled(Rule::LostWatchesAbort),
             waited_ms: now - *self.first_sent_at.get_or_insert(now),
             recovered: self.recovered.clone(),
+            ..WindowHeader::default()
         };
         ToNode::Window(header).write(&mut self.to_node);
         self.to_node.extend_from_slice(self.requests.bytes(first..plan.end));
@@ -630,14 +654,15 @@ impl Relay {
         }
         let is_useless =
             status.is_cut_off && self.stage != RelayStage::Idle && !self.state.is_bound;
-        self.status = status;
+        (self.status, self.status_at) = (status, now);
         if is_useless && !self.is_final(directory, now) {
             self.fail_over(counts, now);
         }
     }
 
     fn on_progress(&mut self, progress: Progress, counts: &mut RelayCounts, now: u64) {
-        let Progress { next, queue, is_watching, is_listening, is_bound, changes, .. } = progress;
+        let Progress { next, queue, is_watching, is_listening, is_bound, written, changes, .. } =
+            progress;
         let Some(sent) = &mut self.sent else { return };
         let kept = match queue {
             Some(OpenQueue::Since(first)) => first,
@@ -664,6 +689,7 @@ impl Relay {
             is_watching,
             is_listening,
             is_bound,
+            written,
             ..std::mem::take(&mut self.state)
         };
         changes.into_iter().for_each(|changes| self.state.apply(*changes));
@@ -677,6 +703,7 @@ impl Relay {
             return self.stage = RelayStage::Closed;
         }
         self.detach();
+        self.stays_until = now + STAY_MS;
         let (_, failures) = self.failing.get_or_insert((now, 0));
         self.retry_at = now + (RETRY_MS * ((1 << (*failures).min(8)) - 1)).min(RETRY_MAX_MS);
         *failures += 1;

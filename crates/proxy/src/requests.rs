@@ -4,7 +4,7 @@
 //! the increment. A window therefore ends before a write to a key that it reads.
 
 use crate::effect::CommandEffect;
-use crate::protocol::Recovered;
+use crate::protocol::{Recovered, WINDOW_REQUESTS_MAX};
 use foldhash::fast::FixedState;
 use hashbrown::HashSet;
 use quorate_base::rules::{Rule, enabled};
@@ -17,8 +17,7 @@ use std::collections::VecDeque;
 use std::hash::BuildHasher;
 use std::ops::Range;
 
-/// The most requests in a window, and the size in bytes at which it ends.
-const WINDOW_REQUESTS_MAX: usize = 1024;
+/// The size in bytes at which a window ends.
 pub(crate) const WINDOW_BYTES: usize = 1 << 20;
 
 /// The largest values that a node's limits can have. The node enforces its actual ones.

@@ -154,7 +154,7 @@ pub enum Turn {
     /// It can continue at once, but no call is running. The time of the next call counts afresh.
     Between,
     /// It has ended, and has run these commands.
-    Ended(Executed, CommandTally),
+    Ended(Box<Executed>, CommandTally),
 }
 
 impl LongRun {
@@ -251,7 +251,7 @@ impl LongRun {
         };
         self.run = None;
         bucket.end_script(&self.program.keys.borrow(), out);
-        Turn::Ended(executed, tally)
+        Turn::Ended(Box::new(executed), tally)
     }
 
     /// Returns whether the running call has been stopped, without any effect.

@@ -111,6 +111,7 @@ impl Bucket {
             Turn::Between => program.listed = None,
             Turn::Waiting => return self.await_turn(program, true, ctx),
             Turn::Ended(executed, tally) => {
+                let executed = *executed;
                 program.worker.statistics.count_script_commands(&tally);
                 return self.deliver(executed, program.requester);
             }

@@ -1,6 +1,7 @@
 //! The task of one client: it moves bytes between two sockets and a [`Relay`].
 
 use super::Proxy;
+use super::memory::BufferCharge;
 use super::upstream::{Written, connect, poll_read};
 use crate::net::credentials::random;
 use crate::net::listen::{SocketAddr, TcpStream};
@@ -11,11 +12,12 @@ use quorate_transport::stream::{Reader, Stream, Writer};
 use std::future::poll_fn;
 use std::io;
 use std::pin::Pin;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 use tokio::time::{Sleep, sleep, timeout};
 
-/// The time for which a closing connection waits for its client to read the last replies and close.
+/// The times for which a closing connection waits for its client to read the last replies, and to close.
+const LAST_REPLIES: Duration = Duration::from_secs(60);
 const LINGER: Duration = Duration::from_secs(5);
 
 /// The connection to a node.
@@ -41,8 +43,7 @@ struct ClientTask<'a> {
     timer: Pin<Box<Sleep>>,
     /// The time for which `timer` is set, if it is.
     timer_due: Option<u64>,
-    /// The bytes that this client adds to the proxy's memory.
-    charged: usize,
+    charge: BufferCharge,
 }
 
 /// Serves a client until it disconnects, or no node can continue.
@@ -56,12 +57,14 @@ pub(super) async fn serve(socket: TcpStream, address: SocketAddr, proxy: &Proxy)
     let mut task = ClientTask::new(proxy, relay, Some(client));
     let served = poll_fn(|context| task.poll(context)).await;
     task.upstream = Upstream::None;
+    // A closing task cannot be a victim, and `LAST_REPLIES` bounds its life.
+    proxy.memory.borrow_mut().set(&mut task.charge, 0, Waker::noop());
     let mut orphan = task.relay.orphan().map(|relay| ClientTask::new(proxy, relay, None));
     let fence =
         poll_fn(|context| orphan.as_mut().map_or(Poll::Ready(Ok(())), |own| own.poll(context)));
     let close = async move {
         served?;
-        timeout(LINGER, task.linger()).await?
+        task.linger().await
     };
     let (closed, fenced) = join(close, fence).await;
     closed.and(fenced)
@@ -70,7 +73,8 @@ pub(super) async fn serve(socket: TcpStream, address: SocketAddr, proxy: &Proxy)
 impl<'a> ClientTask<'a> {
     fn new(proxy: &'a Proxy, relay: Relay, client: Option<Downstream>) -> ClientTask<'a> {
         let (upstream, timer) = (Upstream::None, Box::pin(sleep(Duration::ZERO)));
-        ClientTask { proxy, relay, client, upstream, timer, timer_due: None, charged: 0 }
+        let charge = proxy.memory.borrow_mut().open();
+        ClientTask { proxy, relay, client, upstream, timer, timer_due: None, charge }
     }
 
     /// Moves bytes until nothing is ready. Completes when the connection must close.
@@ -81,7 +85,7 @@ impl<'a> ClientTask<'a> {
         }
         loop {
             let has_read = self.read_client(now, context)? | self.read_node(now, context);
-            self.charge();
+            self.charge(context);
             let Proxy { directory, counts, settings, .. } = self.proxy;
             let step =
                 self.relay.advance(&mut directory.borrow_mut(), &mut counts.borrow_mut(), now);
@@ -164,9 +168,8 @@ impl<'a> ClientTask<'a> {
     }
 
     fn lose_node(&mut self, now: u64) {
-        let Proxy { directory, counts, .. } = self.proxy;
         self.upstream = Upstream::None;
-        self.relay.on_node_lost(&mut directory.borrow_mut(), &mut counts.borrow_mut(), now);
+        self.relay.on_node_lost(&mut self.proxy.counts.borrow_mut(), now);
     }
 
     /// Arms the timer, unless it is armed already or not needed. Returns whether it has just expired.
@@ -181,20 +184,16 @@ impl<'a> ClientTask<'a> {
         self.timer_due.take_if(|_| has_expired).is_some()
     }
 
-    /// Updates the proxy's memory. While that exceeds its limit, a client that grows beyond an equal
-    /// share is disconnected.
-    fn charge(&mut self) {
-        let (Proxy { memory, clients, settings, .. }, own) = (self.proxy, self.relay.memory());
-        let (total, has_grown) = (memory.get() - self.charged + own, own > self.charged);
-        memory.set(total);
-        self.charged = own;
-        if has_grown
-            && total > settings.memory_max
-            && own > settings.memory_max / clients.get().max(1)
-        {
+    /// Updates the proxy's memory. While that exceeds its limit, the largest client is disconnected.
+    fn charge(&mut self, context: &Context<'_>) {
+        let budget = &mut *self.proxy.memory.borrow_mut();
+        let own = self.relay.memory();
+        budget.set(&mut self.charge, own, context.waker());
+        if budget.is_victim(&self.charge) {
             log::warn!(target: "proxy", "disconnecting a client with {own} bytes of buffers: the total exceeds --max-memory");
             self.relay.on_exhausted();
             self.client.iter_mut().for_each(|client| client.written = Written::default());
+            budget.set(&mut self.charge, self.relay.memory(), context.waker());
         }
     }
 
@@ -202,18 +201,22 @@ impl<'a> ClientTask<'a> {
     /// reset the connection, and the client could lose the replies.
     async fn linger(&mut self) -> io::Result<()> {
         let Some(Downstream { reader, writer, written }) = &mut self.client else { return Ok(()) };
-        poll_fn(|context| written.poll(writer, &mut self.relay.to_client, context)).await?;
+        let write = poll_fn(|context| written.poll(writer, &mut self.relay.to_client, context));
+        timeout(LAST_REPLIES, write).await??;
         writer.close();
         let mut discard = |context: &mut Context<'_>| {
             poll_read(reader, &mut self.proxy.scratch.borrow_mut(), context).map_ok(<[u8]>::len)
         };
-        while poll_fn(&mut discard).await? > 0 {}
-        Ok(())
+        let drain = async {
+            while poll_fn(&mut discard).await? > 0 {}
+            Ok(())
+        };
+        timeout(LINGER, drain).await?
     }
 }
 
 impl Drop for ClientTask<'_> {
     fn drop(&mut self) {
-        self.proxy.memory.set(self.proxy.memory.get() - self.charged);
+        self.proxy.memory.borrow_mut().set(&mut self.charge, 0, Waker::noop());
     }
 }

@@ -68,7 +68,7 @@ fn metrics(proxy: &Proxy) -> String {
     };
     for (name, value, help) in [
         ("clients", proxy.clients.get() as u64, "Connected clients."),
-        ("buffer_bytes", proxy.memory.get() as u64, "Memory of the clients' buffers."),
+        ("buffer_bytes", proxy.memory.borrow().total as u64, "Memory of the clients' buffers."),
         ("requests_total", counts.requests, "Requests that nodes have answered."),
         (
             "failovers_total",

@@ -14,6 +14,9 @@ use tokio::time::{sleep, timeout};
 
 const SILENCE: Duration = Duration::from_millis(SILENCE_MS);
 
+/// The further wait for input after [`SILENCE`].
+const SECOND_LOOK: Duration = Duration::from_millis(5);
+
 /// The delay before a node that is down is tried again.
 const REDIAL: Duration = Duration::from_millis(100);
 
@@ -71,10 +74,14 @@ async fn follow(
     timeout(SILENCE, poll_fn(|context| written.poll(&writer, &mut greeting, context))).await??;
     let (mut frames, mut is_accepted) = (FrameReader::default(), login.is_none());
     loop {
-        let read = poll_fn(|context| {
+        let mut read = poll_fn(|context| {
             poll_read(&mut reader, &mut proxy.scratch.borrow_mut(), context).map_ok(<[u8]>::to_vec)
         });
-        let input = timeout(SILENCE, read).await??;
+        let input = match timeout(SILENCE, &mut read).await {
+            Ok(input) => input?,
+            // The proxy itself may have been paused, and may not have polled its sockets since.
+            Err(_) => timeout(SECOND_LOOK, read).await??,
+        };
         if input.is_empty() {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }

@@ -99,8 +99,8 @@ fn greet(client: Option<String>, state: &mut State, worker: &Rc<WorkerState>) {
         state.client.lib_name = PROBE_NAME.into();
     }
     // The address goes into the audit log, so it must be nothing else.
-    let origin = client.and_then(|address| address.parse::<SocketAddr>().ok());
-    state.client.origin = origin.map(|address| address.to_string().into());
+    let parse = |address: String| address.parse::<SocketAddr>().map(|own| own.to_string());
+    state.client.origin = client.map(|address| parse(address).unwrap_or("unix".into()).into());
     state.output.begin_frames();
     actix_rt::spawn(send_heartbeats(
         Rc::downgrade(&pulse),
@@ -121,8 +121,14 @@ fn begin_window(
 ) -> Option<Next> {
     let Proxied { link, pulse, .. } = &mut **state.proxied.as_mut()?;
     let (id, window) = (header.id, link.tag(&header.id, &state.client));
-    let is_refused = header.kind == WindowKind::Requests
-        && (id.layout != worker.layout.get() || !header.is_final && !wants_clients(worker));
+    let is_refused = !id.is_valid((worker.setup.clock)().wall)
+        || header.kind == WindowKind::Requests
+            && (id.layout != worker.layout.get() || !header.is_final && !wants_clients(worker));
+    if header.kind == WindowKind::Setup {
+        state.client.written = header.written;
+    } else if header.recovered.as_ref().is_some_and(|outcome| !outcome.answers.is_empty()) {
+        state.client.written.insert(state.client.table);
+    }
     let tag = RoundTag { window, first: id.first, is_alone: id.end.wrapping_sub(id.first) == 1 };
     match &mut executor.tag {
         Some(known) => **known = tag,
@@ -134,7 +140,7 @@ fn begin_window(
     if is_refused {
         link.fail(ToProxy::Returned);
     }
-    (is_refused || id.first >= id.end).then_some(Next::Flush)
+    (link.failure().is_some() || id.first >= id.end).then_some(Next::Flush)
 }
 
 /// Returns whether this node is ready, is not about to stop, and belongs to the primary.
@@ -301,6 +307,9 @@ impl Session {
         let Some(Proxied { link, pulse, .. }) = state.proxied.as_deref_mut() else { return Ok(()) };
         if state.client.user.is_none() {
             link.fail(ToProxy::Ended);
+            return Ok(());
+        } else if !doubt.id.has_valid_epoch((worker.setup.clock)().wall) {
+            link.fail(ToProxy::Failed);
             return Ok(());
         }
         pulse.is_wanted.set(true);

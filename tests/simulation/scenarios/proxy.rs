@@ -45,13 +45,15 @@ fn send_unanswered(cluster: &Cluster, client: &mut Client, lines: &[impl AsRef<s
     assert_eq!(client.reply_within(ms(200)), None);
 }
 
+fn send(client: &mut Client, message: ToNode) {
+    client.send_words(&[&b"(proxy)"[..], &encode(&message)]);
+}
+
 /// Speaks the proxy's protocol to a node. Sends one request in a window that is always the same, and
 /// then optionally fences that window.
 fn converse(cluster: &Cluster, node: u16, request: &str, is_fenced: bool) {
     let (mut client, layout) = (cluster.connect(node), cluster.map(node).schema.layout());
     let id = WindowId { nonce: 7, epoch: 5, stamp: Millis(1), first: 1, end: 2, layout };
-    let send =
-        |client: &mut Client, message| client.send_words(&[&b"(proxy)"[..], &encode(&message)]);
     send(&mut client, ToNode::Hello { client: None });
     send(&mut client, ToNode::Window(WindowHeader { id, ..WindowHeader::default() }));
     client.send(request);
@@ -602,6 +604,52 @@ fn user_cannot_fence_the_requests_of_another() {
         converse(cluster, 1, "INCR n", true);
         converse(cluster, 1, "INCR n", false);
         assert_eq!(cluster.call(1, "GET n"), "\"1\"");
+    });
+}
+
+#[test]
+fn forged_windows_harm_nobody() {
+    setup().run(|cluster| {
+        assert_eq!(cluster.call(1, "ACL SETUSER mallory on >secret ~* +@all"), "OK");
+        let layout = cluster.map(1).schema.layout();
+        let id = WindowId { nonce: 7, epoch: 5, stamp: Millis(1), first: 1, end: 3, layout };
+        let forged = [
+            (id, "AUTH mallory secret"),
+            (WindowId { epoch: u64::MAX, ..id }, "PING"),
+            (WindowId { stamp: Millis(u64::MAX), ..id }, "PING"),
+        ];
+        for (id, first) in forged {
+            let mut client = cluster.connect(1);
+            send(&mut client, ToNode::Hello { client: None });
+            send(&mut client, ToNode::Window(WindowHeader { id, ..WindowHeader::default() }));
+            client.send_all(&[first, "INCR n"]);
+            cluster.advance(ms(100));
+        }
+        let (mut client, id) = (cluster.connect(1), forged[1].0);
+        send(&mut client, ToNode::Hello { client: None });
+        send(
+            &mut client,
+            ToNode::Recover(DoubtfulWindow { id, changes_table: false, is_blocking: false }),
+        );
+        cluster.advance(seconds(1));
+        assert_eq!(cluster.call(1, "GET n"), "nil");
+        assert_eq!(cluster.metric(1, "receipt_bytes"), 0);
+    });
+}
+
+#[test]
+fn slow_subscriber_is_disconnected_and_disturbs_no_other_client() {
+    setup().run(|cluster| {
+        let (mut slow, mut watcher) = (begin(cluster), client_at(cluster, 1));
+        let mut publisher = cluster.connect(1);
+        let limit = ["CONFIG", "SET", "client-output-buffer-limit", "pubsub 1mb 0 0"];
+        assert_eq!(publisher.call_words(&limit.map(str::as_bytes)), "OK");
+        slow.call("SUBSCRIBE news");
+        assert_eq!(watcher.call("WATCH n"), "OK");
+        let line = format!("PUBLISH news {}", "x".repeat(100_000));
+        assert!((0..200).any(|_| publisher.call(&line) == "0"));
+        while slow.reply() != "(disconnected)" {}
+        assert_eq!(watcher.exec(&["INCR n"]), "[1]");
     });
 }
 

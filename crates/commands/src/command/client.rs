@@ -1,6 +1,6 @@
 //! The state of a client connection, excluding its socket.
 
-use super::written::WrittenTables;
+pub use super::written::WrittenTables;
 use super::{FullNameFn, Spec};
 use crate::argv::Argv;
 use quorate_base::ids::{Millis, TableIndex};

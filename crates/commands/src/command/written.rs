@@ -13,7 +13,7 @@ use crate::stats::{NodeStats, WriteGuarantee};
 use quorate_base::ids::{TableIndex, TableSet};
 
 /// The tables of one connection's writes.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct WrittenTables {
     /// The tables written since the last `WAIT` or `WAITAOF`.
     recent: TableSet,
