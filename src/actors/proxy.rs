@@ -9,7 +9,7 @@ mod upstream;
 
 use self::memory::BufferBudget;
 use crate::net::listen::{Acceptor, Listener, TcpListener};
-use quorate_proxy::directory::{Directory, NodeAddress};
+use quorate_proxy::directory::{NodeAddress, NodeDirectory};
 use quorate_proxy::relay::RelayCounts;
 use quorate_transport::tls::TlsClient;
 use std::cell::{Cell, RefCell};
@@ -54,7 +54,7 @@ impl std::fmt::Debug for ProxySettings {
 struct Proxy {
     settings: ProxySettings,
     started: Instant,
-    directory: RefCell<Directory>,
+    directory: RefCell<NodeDirectory>,
     counts: RefCell<RelayCounts>,
     clients: Cell<usize>,
     memory: RefCell<BufferBudget>,
@@ -72,7 +72,7 @@ impl Proxy {
 /// Serves the clients of `listeners`, and health and metrics on `http`. Never returns. It must run in
 /// a `LocalSet`.
 pub async fn serve(settings: ProxySettings, listeners: Vec<Listener>, http: Option<TcpListener>) {
-    let directory = Directory::new(settings.seeds.clone(), settings.wait.as_millis() as u64, 0);
+    let directory = NodeDirectory::new(settings.seeds.clone(), settings.wait.as_millis() as u64, 0);
     let proxy = Rc::new(Proxy {
         memory: RefCell::new(BufferBudget::new(settings.memory_max)),
         settings,

@@ -14,7 +14,16 @@ use std::path::{Path, PathBuf};
 const EXCEPTIONS: &[(&str, &[&str])] = &[
     (
         "docs/internals/simulation.md",
-        &["--break", "--fault", "--log", "--no-reduce", "--nodes", "--resize", "--workload"],
+        &[
+            "--break",
+            "--fault",
+            "--log",
+            "--no-reduce",
+            "--nodes",
+            "--proxy",
+            "--resize",
+            "--workload",
+        ],
     ),
     ("docs/migrating/export.md", &["--functions-rdb", "--rdb"]),
     ("docs/operating/kubernetes.md", &["--from-literal", "--set"]),

@@ -31,8 +31,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
-/// The size in bytes of the largest reply that a receipt holds.
-pub const RECEIPT_REPLY_BYTES_MAX: usize = 1 << 20;
+pub use crate::replies::RECEIPT_REPLY_BYTES_MAX;
 
 /// The memory in bytes that a stored receipt needs in addition to its replies.
 pub const RECEIPT_OVERHEAD_BYTES: usize = 48;

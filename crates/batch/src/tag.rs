@@ -16,8 +16,7 @@
 //! The old node may still forward the request later. The *fence* makes every leader reject it, so the
 //! absence of a receipt proves that a request never runs. The proxy continues with a higher *epoch*.
 
-use crate::Replies;
-use crate::receipt::RECEIPT_REPLY_BYTES_MAX;
+use crate::replies::{RECEIPT_REPLY_BYTES_MAX, Replies};
 use quorate_base::ids::{Millis, TxnId};
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;

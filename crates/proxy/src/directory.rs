@@ -16,7 +16,7 @@ pub type NodeAddress = (String, u16);
 
 /// The state of a node as a proxy sees it, from worst to best.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum NodeCondition {
+pub enum NodeFitness {
     /// It does not respond.
     Down,
     /// It responds, but is starting, leaving, cut off or not part of the primary.
@@ -29,7 +29,7 @@ pub enum NodeCondition {
 
 #[derive(Clone, Copy, Debug)]
 struct KnownNode {
-    condition: NodeCondition,
+    condition: NodeFitness,
     /// The node's cluster and id, once a connection has logged in.
     identity: Option<(ClusterId, u16)>,
     /// Whether the address is in the proxy's URL, and so is never forgotten.
@@ -53,7 +53,7 @@ pub struct NodeWish<'a> {
 
 /// The known nodes of one or two clusters.
 #[derive(Debug)]
-pub struct Directory {
+pub struct NodeDirectory {
     nodes: BTreeMap<NodeAddress, KnownNode>,
     /// The leader that the last status has named.
     leader: Option<(ClusterId, u16)>,
@@ -63,21 +63,21 @@ pub struct Directory {
     pub wait_ms: u64,
 }
 
-impl Directory {
+impl NodeDirectory {
     /// Creates a directory with the addresses of the proxy's URL, at the monotonic time `now`.
-    pub fn new(seeds: Vec<NodeAddress>, wait_ms: u64, now: u64) -> Directory {
-        let seed = KnownNode { condition: NodeCondition::Untried, identity: None, is_seed: true };
+    pub fn new(seeds: Vec<NodeAddress>, wait_ms: u64, now: u64) -> NodeDirectory {
+        let seed = KnownNode { condition: NodeFitness::Untried, identity: None, is_seed: true };
         let nodes = seeds.into_iter().map(|address| (address, seed)).collect();
-        Directory { nodes, leader: None, outage_since: Some(now), wait_ms }
+        NodeDirectory { nodes, leader: None, outage_since: Some(now), wait_ms }
     }
 
     /// Returns each address with its node's condition.
-    pub fn nodes(&self) -> impl Iterator<Item = (&NodeAddress, NodeCondition)> {
+    pub fn nodes(&self) -> impl Iterator<Item = (&NodeAddress, NodeFitness)> {
         self.nodes.iter().map(|(address, node)| (address, node.condition))
     }
 
     /// Returns a node's condition, or `None` if it has left its cluster.
-    pub fn condition(&self, address: &NodeAddress) -> Option<NodeCondition> {
+    pub fn condition(&self, address: &NodeAddress) -> Option<NodeFitness> {
         self.nodes.get(address).map(|node| node.condition)
     }
 
@@ -93,20 +93,20 @@ impl Directory {
 
     /// Returns whether a node of this cluster responds.
     pub fn reaches(&self, cluster: ClusterId) -> bool {
-        self.nodes.values().any(|node| node.is_in(cluster) && node.condition != NodeCondition::Down)
+        self.nodes.values().any(|node| node.is_in(cluster) && node.condition != NodeFitness::Down)
     }
 
     /// Returns whether the node with this identity serves.
     pub fn serves(&self, identity: (ClusterId, u16)) -> bool {
         let mut own = self.nodes.values().filter(|node| node.identity == Some(identity));
-        own.any(|node| node.condition == NodeCondition::Serving)
+        own.any(|node| node.condition == NodeFitness::Serving)
     }
 
     /// Records a status that has arrived from `address`.
     pub fn on_status(&mut self, address: &NodeAddress, status: &ProxyStatus, now: u64) {
         let Some(node) = self.nodes.get_mut(address) else { return };
         node.condition =
-            if status.is_serving { NodeCondition::Serving } else { NodeCondition::Unavailable };
+            if status.is_serving { NodeFitness::Serving } else { NodeFitness::Unavailable };
         if let Some(membership) = &status.membership {
             node.identity = Some((membership.cluster, membership.node));
             if status.is_serving {
@@ -123,7 +123,7 @@ impl Directory {
     /// Records that a node has refused a connection, or has been silent.
     pub fn on_down(&mut self, address: &NodeAddress, now: u64) {
         if let Some(node) = self.nodes.get_mut(address) {
-            node.condition = NodeCondition::Down;
+            node.condition = NodeFitness::Down;
         }
         self.note_outage(now);
     }
@@ -133,8 +133,8 @@ impl Directory {
         let (leader, cluster) =
             (wish.leader.or(self.leader), wish.cluster.filter(|id| self.reaches(*id)));
         let least = match wish.accepts_any || cluster.is_some() {
-            true => NodeCondition::Unavailable,
-            false => NodeCondition::Untried,
+            true => NodeFitness::Unavailable,
+            false => NodeFitness::Untried,
         };
         let usable = self.nodes.iter().enumerate().filter(|(_, (_, node))| {
             node.condition >= least && cluster.is_none_or(|cluster| node.is_in(cluster))
@@ -156,13 +156,13 @@ impl Directory {
             // A list may be older than the node's own last heartbeat.
             node.is_seed
                 || !node.is_in(*cluster)
-                || node.condition != NodeCondition::Down
+                || node.condition != NodeFitness::Down
                 || listed.iter().any(|one| one.host == *host && one.port == *port)
         });
         for one in listed {
             if self.nodes.len() < ADDRESSES_MAX {
                 let new =
-                    KnownNode { condition: NodeCondition::Untried, identity: None, is_seed: false };
+                    KnownNode { condition: NodeFitness::Untried, identity: None, is_seed: false };
                 let node = self.nodes.entry((one.host.clone(), one.port)).or_insert(new);
                 node.identity = Some((*cluster, one.node));
             }
@@ -170,7 +170,7 @@ impl Directory {
     }
 
     fn note_outage(&mut self, now: u64) {
-        let is_serving = self.nodes.values().any(|node| node.condition == NodeCondition::Serving);
+        let is_serving = self.nodes.values().any(|node| node.condition == NodeFitness::Serving);
         self.outage_since = (!is_serving).then(|| self.outage_since.unwrap_or(now));
     }
 }
@@ -200,7 +200,7 @@ mod tests {
 
     #[test]
     fn leader_is_chosen_only_once_it_has_responded() {
-        let mut directory = Directory::new(vec![address(11)], 1_000, 0);
+        let mut directory = NodeDirectory::new(vec![address(11)], 1_000, 0);
         directory.on_status(&address(11), &status(11, &[11, 12, 13], true), 0);
         assert_eq!(directory.choose(NodeWish::default()), Some(&address(11)));
         directory.on_status(&address(12), &status(12, &[], true), 0);
@@ -211,7 +211,7 @@ mod tests {
 
     #[test]
     fn demoted_site_is_chosen_only_for_its_receipts_or_after_the_wait() {
-        let mut directory = Directory::new(vec![address(11), address(21)], 1_000, 0);
+        let mut directory = NodeDirectory::new(vec![address(11), address(21)], 1_000, 0);
         directory.on_status(&address(11), &status(11, &[11], true), 0);
         directory.on_status(&address(21), &status(21, &[21], false), 0);
         directory.on_status(&address(11), &status(11, &[11], false), 500);
@@ -226,7 +226,7 @@ mod tests {
 
     #[test]
     fn removed_node_is_forgotten_once_it_is_down() {
-        let mut directory = Directory::new(vec![address(11)], 1_000, 0);
+        let mut directory = NodeDirectory::new(vec![address(11)], 1_000, 0);
         directory.on_status(&address(11), &status(11, &[11, 12, 13], true), 0);
         directory.on_down(&address(13), 0);
         directory.on_status(&address(11), &status(11, &[12], true), 0);

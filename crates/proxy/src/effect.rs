@@ -25,8 +25,10 @@ impl CommandEffect {
             Run::Script(ScriptCommand::Call(_)) if spec.may_write() => CommandEffect::Write,
             Run::Script(ScriptCommand::Call(_) | ScriptCommand::Load) => CommandEffect::Repeatable,
             _ if spec.has(NO_AUTH) || spec.name == "monitor" => CommandEffect::Repeatable,
-            // The id of a client means another client on another node.
-            _ if spec.is_audited() || matches!(spec.name, "kill" | "unblock") => {
+            // The id of a client means another client on another node. The others could stall each node in turn.
+            _ if spec.is_audited()
+                || matches!(spec.name, "kill" | "unblock" | "pause" | "debug") =>
+            {
                 CommandEffect::Administration
             }
             _ if spec.has(WRITE)
@@ -86,6 +88,7 @@ mod tests {
                     "CLIENT KILL",
                     "CLIENT PAUSE",
                     "SHUTDOWN",
+                    "DEBUG",
                     "MIGRATE",
                     "FUNCTION LOAD",
                     "SCRIPT FLUSH",

@@ -9,7 +9,7 @@
 //! client ◀────────▶ Relay ─────────────────────────────────▶ Session, with a ProxyLink
 //!                     │   ◀─────────────────────────────────    │
 //!                     │      frames: replies and progress       │ tagged batches
-//!                 Directory                                     ▼
+//!               NodeDirectory                                   ▼
 //!                                                    leaders: receipts and fences
 //! ```
 //!
@@ -19,7 +19,7 @@
 //!
 //! # Example: a node dies during `RPOP jobs`
 //!
-//! 1. The [`relay::Relay`] takes another node from the [`directory::Directory`].
+//! 1. The [`relay::Relay`] takes another node from the [`directory::NodeDirectory`].
 //! 2. It restores the state with ordinary commands, which the node checks as usual.
 //! 3. The node *fences* the old window in all partitions of the table, and collects its
 //!    [receipts](quorate_batch::tag). The [`recovery`] turns them into answers.

@@ -3,8 +3,8 @@
 
 use crate::effect::{CommandEffect, is_transient};
 use crate::protocol::{
-    OpenQueue, Progress, Recovered, StateChanges, ToProxy, WINDOW_REQUESTS_MAX, WindowHeader,
-    WindowId, WindowKind,
+    OpenQueue, StateChanges, ToProxy, WINDOW_REQUESTS_MAX, WindowHeader, WindowId, WindowKind,
+    WindowOutcome, WindowProgress,
 };
 use crate::recovery::APPLIED;
 use quorate_base::ids::{TableIndex, TableSet};
@@ -81,7 +81,7 @@ impl ProxyLink {
 
     /// Begins a window.
     pub fn begin(&mut self, mut window: WindowHeader) {
-        let is_excessive = |outcome: &mut Box<Recovered>| {
+        let is_excessive = |outcome: &mut Box<WindowOutcome>| {
             outcome.answers.len().max(outcome.overtaken.len()) > 2 * WINDOW_REQUESTS_MAX
         };
         if window.recovered.take_if(is_excessive).is_some() {
@@ -267,7 +267,7 @@ impl ProxyLink {
 
     /// Returns the report on the requests that have been answered. The caller completes the flags that
     /// `client` and its open transaction do not give.
-    pub fn progress(&mut self, client: &Client, queue: Option<&Queue>) -> Progress {
+    pub fn progress(&mut self, client: &Client, queue: Option<&Queue>) -> WindowProgress {
         self.reported = self.next;
         // `CLIENT REPLY SKIP` ends with any command.
         let changes = (self.is_changed || self.has_skip()).then(|| {
@@ -282,7 +282,7 @@ impl ProxyLink {
             })
         });
         self.is_changed = false;
-        Progress {
+        WindowProgress {
             kind: self.window.kind,
             next: self.next,
             queue: queue.map(|queue| {

@@ -93,7 +93,7 @@ pub struct WindowHeader {
     /// For a setup, the tables that the client has written through earlier connections.
     pub written: WrittenTables,
     /// The outcome of the earlier attempts.
-    pub recovered: Option<Box<Recovered>>,
+    pub recovered: Option<Box<WindowOutcome>>,
 }
 
 /// One attempt to run some requests. See [`quorate_batch::tag::WindowTag`].
@@ -139,7 +139,7 @@ pub struct DoubtfulWindow {
 
 /// The outcome of a doubtful window.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Recovered {
+pub struct WindowOutcome {
     /// The number after the last request that may have run.
     pub end: u64,
     /// The answers of the requests that have run, by number.
@@ -156,11 +156,11 @@ pub enum ToProxy {
     /// The reply to a hello, and the heartbeat.
     Status(Box<ProxyStatus>),
     /// The replies so far are complete and final.
-    Progress(Progress),
+    Progress(WindowProgress),
     /// The reply to [`ToNode::Recover`].
     Recovered {
         /// The outcome.
-        outcome: Box<Recovered>,
+        outcome: Box<WindowOutcome>,
         /// Whether every partition with a log has responded.
         is_complete: bool,
         /// The epoch that the next window must exceed.
@@ -218,7 +218,7 @@ pub struct ListedNode {
 
 /// The state of a connection after some requests.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Progress {
+pub struct WindowProgress {
     /// The kind of the last window that the node has read. Each kind numbers its requests in its own way.
     pub kind: WindowKind,
     /// The number of the first unanswered request.
@@ -371,7 +371,8 @@ mod tests {
 
     #[test]
     fn frames_are_read_in_any_pieces() {
-        let (mut stream, control) = (Vec::new(), encode(&ToProxy::Progress(Progress::default())));
+        let (mut stream, control) =
+            (Vec::new(), encode(&ToProxy::Progress(WindowProgress::default())));
         let frames = [
             (FrameKind::Replies, &b"+OK\r\n"[..]),
             (FrameKind::Control, &control),

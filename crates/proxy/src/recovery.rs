@@ -4,7 +4,7 @@
 //! receipt in each participant, with that part's replies. The first also has the rule for merging
 //! them, because a split may have changed the plan by the time of the failover.
 
-use crate::protocol::{DoubtfulWindow, Recovered};
+use crate::protocol::{DoubtfulWindow, WindowOutcome};
 use quorate_base::ids::{PartitionId, TableSet};
 use quorate_batch::machine::StateMachine;
 use quorate_batch::tag::{
@@ -136,7 +136,7 @@ pub fn tag_answers(tag: &RequestTag, job: &Job) -> RequestTag {
 
 /// Returns the outcome of a window, given each partition's list of receipts. `proved` has the tables
 /// whose partitions have all returned complete lists.
-pub fn resolve(window: &DoubtfulWindow, lists: &[ByteBuf], mut proved: TableSet) -> Recovered {
+pub fn resolve(window: &DoubtfulWindow, lists: &[ByteBuf], mut proved: TableSet) -> WindowOutcome {
     let (mut found, mut transactions) =
         (Vec::new(), BTreeMap::<_, BTreeMap<u32, PartReceipt>>::new());
     for list in lists {
@@ -175,7 +175,7 @@ pub fn resolve(window: &DoubtfulWindow, lists: &[ByteBuf], mut proved: TableSet)
             None => drop(answers.entry(number).or_insert(APPLIED.to_vec().into())),
         }
     }
-    Recovered { end: window.id.end, answers, proved, ..Recovered::default() }
+    WindowOutcome { end: window.id.end, answers, proved, ..WindowOutcome::default() }
 }
 
 /// Returns the answer of a committed transaction, or `None` if some of its replies are missing.

@@ -15,11 +15,12 @@
 //! errors instead of failing the window. If no node can be reached even for that, the relay itself
 //! replies with errors, and disconnects the client.
 
-use crate::directory::{Directory, NodeAddress, NodeCondition, NodeWish};
+use crate::directory::{NodeAddress, NodeDirectory, NodeFitness, NodeWish};
 use crate::link::IN_DOUBT;
 use crate::protocol::{
-    DoubtfulWindow, FrameKind, FramePiece, FrameReader, OpenQueue, Progress, ProxyStatus,
-    Recovered, SILENCE_MS, StateChanges, ToNode, ToProxy, WindowHeader, WindowId, WindowKind,
+    DoubtfulWindow, FrameKind, FramePiece, FrameReader, OpenQueue, ProxyStatus, SILENCE_MS,
+    StateChanges, ToNode, ToProxy, WindowHeader, WindowId, WindowKind, WindowOutcome,
+    WindowProgress,
 };
 use crate::requests::{RETAINED_BYTES, Requests, WINDOW_BYTES, WindowPlan};
 use quorate_base::ids::{ClusterId, Millis, TableIndex};
@@ -156,7 +157,7 @@ pub struct Relay {
     is_torn: bool,
     sent: Option<SentWindow>,
     /// The outcome of earlier windows, for the requests that are still unanswered.
-    recovered: Option<Box<Recovered>>,
+    recovered: Option<Box<WindowOutcome>>,
     has_lost_watch: bool,
     /// The time at which the first unanswered request was first sent.
     first_sent_at: Option<u64>,
@@ -253,7 +254,7 @@ impl Relay {
     pub fn on_node_input(
         &mut self,
         mut bytes: &[u8],
-        directory: &mut Directory,
+        directory: &mut NodeDirectory,
         counts: &mut RelayCounts,
         now: u64,
     ) {
@@ -317,7 +318,7 @@ impl Relay {
     /// Takes the next steps, and returns the caller's.
     pub fn advance(
         &mut self,
-        directory: &mut Directory,
+        directory: &mut NodeDirectory,
         counts: &mut RelayCounts,
         now: u64,
     ) -> RelayStep {
@@ -356,13 +357,13 @@ impl Relay {
         self.has_requests() || self.state.is_listening || self.is_orphan
     }
 
-    fn is_final(&self, directory: &Directory, now: u64) -> bool {
+    fn is_final(&self, directory: &NodeDirectory, now: u64) -> bool {
         directory.has_given_up(now)
             || self.failing.is_some_and(|(since, _)| now >= since + directory.wait_ms)
     }
 
     /// Applies the timeouts, and ends a client whose input has ended.
-    fn check_time(&mut self, directory: &Directory, counts: &mut RelayCounts, now: u64) {
+    fn check_time(&mut self, directory: &NodeDirectory, counts: &mut RelayCounts, now: u64) {
         let is_quiet = matches!(self.stage, RelayStage::Detached | RelayStage::Closed)
             || self.stage == RelayStage::Idle && !self.state.is_listening;
         if !self.wants_replies() {
@@ -402,7 +403,7 @@ impl Relay {
         }
     }
 
-    fn choose(&mut self, directory: &Directory, now: u64) -> Option<NodeAddress> {
+    fn choose(&mut self, directory: &NodeDirectory, now: u64) -> Option<NodeAddress> {
         let membership = self.status.membership.as_ref().filter(|_| self.status.is_serving);
         let chosen = directory.choose(NodeWish {
             cluster: self.sent.filter(|sent| sent.plan.writes).and_then(|sent| sent.cluster),
@@ -452,7 +453,7 @@ impl Relay {
     }
 
     /// Resolves the doubt about the last window, if there is any.
-    fn recover(&mut self, directory: &Directory) {
+    fn recover(&mut self, directory: &NodeDirectory) {
         let Some(SentWindow { id, plan, cluster }) = self.sent else { return self.requeue() };
         let own = self.status.membership.as_ref().map(|own| own.cluster);
         // Without a known cluster, the client had not logged in, or was about to.
@@ -477,10 +478,13 @@ impl Relay {
             return self.detach();
         }
         let proved = TableIndex::all().filter(|_| !plan.writes).collect();
-        self.on_recovered(Box::new(Recovered { end: id.end, proved, ..Recovered::default() }), 0);
+        self.on_recovered(
+            Box::new(WindowOutcome { end: id.end, proved, ..WindowOutcome::default() }),
+            0,
+        );
     }
 
-    fn on_recovered(&mut self, mut outcome: Box<Recovered>, floor: u64) {
+    fn on_recovered(&mut self, mut outcome: Box<WindowOutcome>, floor: u64) {
         if self.is_orphan {
             return self.stage = RelayStage::Closed;
         }
@@ -515,14 +519,14 @@ impl Relay {
     }
 
     /// Sends the next window, or leaves the node for a better one.
-    fn continue_on_node(&mut self, directory: &Directory, now: u64) {
+    fn continue_on_node(&mut self, directory: &NodeDirectory, now: u64) {
         let is_final = self.is_final(directory, now);
         let condition = self.node.as_ref().and_then(|node| directory.condition(node));
         // A change of node would abort a `WATCH`, or lose messages. Such a client waits for its own
         // connection to fail, because the proxy's may have failed for another reason.
         let is_settled = self.state.is_watching || self.state.is_listening;
-        if condition != Some(NodeCondition::Serving)
-            && (condition != Some(NodeCondition::Down) || !is_settled)
+        if condition != Some(NodeFitness::Serving)
+            && (condition != Some(NodeFitness::Down) || !is_settled)
             && (!is_final || directory.is_serving())
             && self.needs_node()
             && !self.state.is_bound
@@ -593,7 +597,7 @@ impl Relay {
     fn on_message(
         &mut self,
         message: ToProxy,
-        directory: &mut Directory,
+        directory: &mut NodeDirectory,
         counts: &mut RelayCounts,
         now: u64,
     ) {
@@ -640,7 +644,7 @@ impl Relay {
     fn on_status(
         &mut self,
         status: ProxyStatus,
-        directory: &mut Directory,
+        directory: &mut NodeDirectory,
         counts: &mut RelayCounts,
         now: u64,
     ) {
@@ -660,9 +664,17 @@ impl Relay {
         }
     }
 
-    fn on_progress(&mut self, progress: Progress, counts: &mut RelayCounts, now: u64) {
-        let Progress { next, queue, is_watching, is_listening, is_bound, written, changes, .. } =
-            progress;
+    fn on_progress(&mut self, progress: WindowProgress, counts: &mut RelayCounts, now: u64) {
+        let WindowProgress {
+            next,
+            queue,
+            is_watching,
+            is_listening,
+            is_bound,
+            written,
+            changes,
+            ..
+        } = progress;
         let Some(sent) = &mut self.sent else { return };
         let kept = match queue {
             Some(OpenQueue::Since(first)) => first,

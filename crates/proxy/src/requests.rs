@@ -4,7 +4,7 @@
 //! the increment. A window therefore ends before a write to a key that it reads.
 
 use crate::effect::CommandEffect;
-use crate::protocol::{Recovered, WINDOW_REQUESTS_MAX};
+use crate::protocol::{WINDOW_REQUESTS_MAX, WindowOutcome};
 use foldhash::fast::FixedState;
 use hashbrown::HashSet;
 use quorate_base::rules::{Rule, enabled};
@@ -270,7 +270,7 @@ impl Requests {
 
     /// Gives an error to each write from `first` on that has not run, although a later one on the same
     /// key has. Its node had refused it, and running it now would reverse their order.
-    pub(crate) fn refuse_overtaken(&self, first: u64, recovered: &mut Recovered) {
+    pub(crate) fn refuse_overtaken(&self, first: u64, recovered: &mut WindowOutcome) {
         let (mut written, count) = (KeyUnion::default(), recovered.end.saturating_sub(first));
         for (index, request) in self.from(first).take(count as usize).enumerate().rev() {
             let number = first + index as u64;
@@ -352,7 +352,7 @@ mod tests {
     fn write_that_a_later_one_has_overtaken_is_not_repeated() {
         let requests =
             parse(&["SET a 1", "LMPOP 1 b LEFT", "EVAL x 1 c", "EVAL x 1 a", "DEL a", "SET a 2"]);
-        let mut recovered = Recovered { end: 7, ..Recovered::default() };
+        let mut recovered = WindowOutcome { end: 7, ..WindowOutcome::default() };
         recovered.answers.insert(5, b":0\r\n".to_vec().into());
         requests.refuse_overtaken(1, &mut recovered);
         assert_eq!(Vec::from_iter(recovered.overtaken), [1, 4]);

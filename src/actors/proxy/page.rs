@@ -7,7 +7,7 @@ use hyper::service::service_fn;
 use hyper::{Response, StatusCode};
 use hyper_util::rt::TokioIo;
 use quorate_config::host_and_port;
-use quorate_proxy::directory::NodeCondition;
+use quorate_proxy::directory::NodeFitness;
 use std::convert::Infallible;
 use std::rc::Rc;
 use std::time::Duration;
@@ -87,7 +87,7 @@ fn metrics(proxy: &Proxy) -> String {
     page += &describe("node_serving", "Whether a node responds and takes clients.");
     for ((host, port), condition) in proxy.directory.borrow().nodes() {
         let (address, value) =
-            (host_and_port(host, *port), u8::from(condition == NodeCondition::Serving));
+            (host_and_port(host, *port), u8::from(condition == NodeFitness::Serving));
         page += &format!("quorate_proxy_node_serving{{address={address:?}}} {value}\n");
     }
     page

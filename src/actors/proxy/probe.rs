@@ -2,7 +2,7 @@
 
 use super::Proxy;
 use super::upstream::{Written, connect, poll_read};
-use quorate_proxy::directory::{NodeAddress, NodeCondition};
+use quorate_proxy::directory::{NodeAddress, NodeFitness};
 use quorate_proxy::protocol::{
     FramePiece, FrameReader, SILENCE_MS, ToNode, ToProxy, WindowHeader, WindowId, WindowKind,
 };
@@ -22,12 +22,12 @@ const REDIAL: Duration = Duration::from_millis(100);
 
 /// Watches a node until it has left the directory.
 pub(super) async fn watch(address: &NodeAddress, proxy: &Proxy) {
-    let (mut login, mut logged) = (proxy.settings.login.as_ref(), NodeCondition::Untried);
+    let (mut login, mut logged) = (proxy.settings.login.as_ref(), NodeFitness::Untried);
     let (host, port) = address;
     while proxy.directory.borrow().condition(address).is_some() {
         let mut on_status =
             |condition| match (std::mem::replace(&mut logged, condition) != condition, condition) {
-                (true, NodeCondition::Serving) => {
+                (true, NodeFitness::Serving) => {
                     log::info!(target: "proxy", "{host}:{port} serves")
                 }
                 (true, _) => {
@@ -44,7 +44,7 @@ pub(super) async fn watch(address: &NodeAddress, proxy: &Proxy) {
             }
             Err(error) => {
                 proxy.directory.borrow_mut().on_down(address, proxy.now());
-                if std::mem::replace(&mut logged, NodeCondition::Down) != NodeCondition::Down {
+                if std::mem::replace(&mut logged, NodeFitness::Down) != NodeFitness::Down {
                     log::warn!(target: "proxy", "cannot reach {host}:{port}: {error}");
                 }
             }
@@ -59,7 +59,7 @@ async fn follow(
     address: &NodeAddress,
     login: Option<&(String, Vec<u8>)>,
     proxy: &Proxy,
-    on_status: &mut impl FnMut(NodeCondition),
+    on_status: &mut impl FnMut(NodeFitness),
 ) -> io::Result<bool> {
     let (mut reader, writer) =
         timeout(SILENCE, connect(address.clone(), proxy.settings.tls.clone())).await??;

@@ -9,7 +9,6 @@
 //! partition does not block other clients.
 
 use super::State;
-use super::request::GATHER_BYTES_MAX;
 use crate::actors::budgets::{CROWDED_FACTOR, Share};
 use crate::actors::executor::Executor;
 use crate::actors::worker::{ClientEntry, WorkerState};
@@ -28,6 +27,10 @@ use std::time::Duration;
 use tokio::io::AsyncReadExt;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::io::poll_read_buf;
+
+/// The total size of pipelined requests, in bytes, at which a Session stops gathering and executes
+/// them.
+pub(super) const GATHER_BYTES_MAX: usize = 4 << 20;
 
 /// The size of the read buffer of a subscriber, in bytes.
 const SUBSCRIBER_READ_BYTES: usize = 256;

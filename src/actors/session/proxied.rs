@@ -16,8 +16,8 @@ use quorate_commands::plan::RoutingContext;
 use quorate_commands::receipts;
 use quorate_proxy::link::ProxyLink;
 use quorate_proxy::protocol::{
-    DoubtfulWindow, HEARTBEAT_MS, ListedNode, Membership, PROBE_NAME, Progress, ProxyStatus,
-    ToNode, ToProxy, WindowHeader, WindowKind,
+    DoubtfulWindow, HEARTBEAT_MS, ListedNode, Membership, PROBE_NAME, ProxyStatus, ToNode, ToProxy,
+    WindowHeader, WindowKind, WindowProgress,
 };
 use quorate_proxy::recovery::resolve;
 use quorate_scripting::attempts::Divided;
@@ -153,8 +153,8 @@ fn wants_clients(worker: &WorkerState) -> bool {
 fn status(worker: &WorkerState, entry: &ClientEntry, pulse: &Pulse, needs_nodes: bool) -> ToProxy {
     let (router, map) = (&worker.router, worker.router.map());
     let counted = || map.members.iter().filter(|(_, member)| member.state != MemberState::Joining);
-    let is_cut_off =
-        2 * counted().filter(|(id, _)| worker.node.hears(**id)).count() <= counted().count();
+    let is_cut_off = 2 * counted().filter(|(id, _)| worker.node.is_responsive(**id)).count()
+        <= counted().count();
     let is_active =
         map.members.get(&router.node).is_some_and(|own| own.state == MemberState::Active);
     let membership = entry.login.user().map(|_| {
@@ -271,7 +271,8 @@ impl Session {
         let progress = link.progress(&state.client, state.queue.as_ref());
         let is_bound = progress.is_bound || output.is_redirect_target();
         pulse.is_wanted.set(progress.is_listening || link.is_open(0));
-        let progress = Progress { is_watching: !state.watching.is_empty(), is_bound, ..progress };
+        let progress =
+            WindowProgress { is_watching: !state.watching.is_empty(), is_bound, ..progress };
         output.send_control(&ToProxy::Progress(progress))?;
         Ok(true)
     }

@@ -4,6 +4,7 @@
 //! pipelined commands that run together), or ends the round with the [`Next`] action.
 
 use super::guard::{Denied, authorise};
+use super::input::GATHER_BYTES_MAX;
 use super::next::{Barrier, Next};
 use super::programs::{add_cached_call, add_exec, cached_scripts};
 use super::pubsub::{forget_topics, publish};
@@ -31,10 +32,6 @@ use std::ops::ControlFlow::{self, Break, Continue};
 use std::rc::Rc;
 use std::time::Duration;
 use tokio::time::Instant;
-
-/// The total size of pipelined requests, in bytes, at which a Session stops gathering and executes
-/// them.
-pub(super) const GATHER_BYTES_MAX: usize = 4 << 20;
 
 /// The size in bytes of a round that the fixed charge of a connection covers.
 pub(super) const UNCHARGED_BYTES_MAX: usize = 4 << 10;

@@ -109,7 +109,7 @@ impl NodeView {
     }
 
     /// Returns whether `node` is this node, or is connected to it and not suspected.
-    pub fn hears(&self, node: NodeId) -> bool {
+    pub fn is_responsive(&self, node: NodeId) -> bool {
         node == self.router.node || self.linked.borrow().get(&node) == Some(&false)
     }
 

@@ -255,7 +255,10 @@ fn fence_waits_for_the_outcome_of_a_prepared_transaction() {
         let lines =
             Vec::from_iter(["MULTI".into()].into_iter().chain(increments).chain(["EXEC".into()]));
         let mut client = begin(cluster);
-        [2, 3].into_iter().for_each(|id| cluster.stall(id, 1, LinkKind::Data));
+        // Only node 2 will reach all partitions, so the proxy must choose it.
+        cluster.hold_replies(3);
+        cluster.advance(seconds(2));
+        cluster.stall(3, 1, LinkKind::Data);
         client.send_all(&lines);
         cluster.advance(ms(50));
         cluster.reset_proxied(1);
