@@ -260,9 +260,10 @@ fn fence_waits_for_the_outcome_of_a_prepared_transaction() {
         cluster.advance(seconds(2));
         cluster.stall(3, 1, LinkKind::Data);
         client.send_all(&lines);
-        cluster.advance(ms(50));
+        cluster.advance(ms(20));
         cluster.reset_proxied(1);
-        cluster.advance(ms(100));
+        // The stall delays some commits, but must end before node 1 suspects node 3.
+        cluster.advance(ms(430));
         cluster.heal();
         assert!(replies(&mut client, lines.len()).ends_with("QUEUED [1 1 1 1 1]"));
     });
