@@ -32,6 +32,7 @@ pub(super) fn layout(config: &Config, placement: &Placement) -> Vec<TableLayout>
                     tables: vec![table.index.into()],
                     kind,
                     is_on_disk: table.class.of_keys().durability != Durability::None,
+                    replicas: table.class.replicas,
                     ranges: ids.map(|id| replicas(config, placement, id)).collect(),
                 };
                 layouts.push((class, layout));

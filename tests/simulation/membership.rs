@@ -159,12 +159,11 @@ impl<'a> Operator<'a> {
         let members: Vec<_> =
             ids.map(|id| (id, pages.iter().find(|page| page.node == id))).collect();
         let Some(health) = StatusPage::assess(&members) else { return };
-        // A partition that is shrinking to one replica may lose its redundancy at any moment.
+        // A partition may still be shrinking to one replica after the number has been raised again.
         let placement = map["placement"].as_object().into_iter().flat_map(|all| all.values());
-        let is_shrinking = map["classes"][0]["replicas"] == 1
-            || placement
-                .map(|one| &one["moving"])
-                .any(|one| one["from"][1].is_u64() && one["to"][0].is_null());
+        let is_shrinking = placement
+            .map(|one| &one["moving"])
+            .any(|one| one["from"][1].is_u64() && one["to"][0].is_null());
         if health.may_fail > 0 && !is_shrinking && self.context.has_had_faults() {
             trace!("membership", "node {} gets an empty disk: {}", machine.id, health.sentence);
             machine.kill(Exit::LostDisk);

@@ -11,6 +11,8 @@ pub struct TableLayout {
     pub kind: ReplicationKind,
     /// Whether a replica keeps its keys across a restart.
     pub is_on_disk: bool,
+    /// The configured number of replicas. A range has more while that number is being lowered.
+    pub replicas: u8,
     /// The replicas of each range of keys.
     pub ranges: Vec<Vec<ReplicaPlace>>,
 }

@@ -137,7 +137,12 @@ impl Findings {
         if let Some(risk) = health.risk.filter(|_| layout.kind != ReplicationKind::Failover) {
             self.risks.entry(risk).or_default().extend(&layout.tables);
         }
-        let may_fail = if health.is_available { health.may_fail } else { 0 };
+        let may_fail = match layout.kind {
+            _ if !health.is_available => 0,
+            ReplicationKind::Eventual { .. } => health.may_fail,
+            // Surplus voters may be removed at any moment.
+            _ => health.may_fail.min(usize::from(layout.replicas.saturating_sub(1) / 2)),
+        };
         for table in &layout.tables {
             let least = self.may_fail.entry(*table).or_insert(may_fail);
             *least = may_fail.min(*least);

@@ -36,7 +36,8 @@ impl Fixture {
                     fixture.node(place.node).replicas.push(replica);
                 }
             }
-            fixture.layout.push(TableLayout { tables: vec![table], kind, is_on_disk, ranges });
+            let (tables, replicas) = (vec![table], replicas as u8);
+            fixture.layout.push(TableLayout { tables, kind, is_on_disk, replicas, ranges });
         }
         fixture.elect()
     }
@@ -190,6 +191,15 @@ fn unreplicated_table_has_its_own_margin() {
          risk, because some keys of table 1 were only in a missing node's memory; no more nodes \
          may fail.",
     );
+}
+
+#[test]
+fn replicas_that_are_about_to_be_removed_give_no_margin() {
+    let mut cluster = Fixture::new(5, &[(Strong, 5, true)]);
+    for (replicas, margin) in [(5, 2), (3, 1), (1, 0)] {
+        cluster.layout[0].replicas = replicas;
+        assert_eq!(cluster.health().may_fail, margin);
+    }
 }
 
 #[test]
