@@ -7,6 +7,7 @@ mod start;
 pub use self::start::{check, start};
 pub use super::env::NodeEnv;
 
+use super::sentinel::{WITHDRAWAL_TIME, pause_writes};
 use crate::actors::messages::bucket;
 use crate::actors::metrics::{self, Metrics};
 use crate::actors::router::Router;
@@ -17,7 +18,6 @@ use crate::net::credentials::LatestCredentials;
 use actix::Addr;
 use futures::future::join_all;
 use quorate_acl::users::UserMap;
-use quorate_base::rules::{Rule, enabled};
 use quorate_cluster::availability::{AvailabilityEvent, AvailabilityReport};
 use quorate_commands::audit::AuditedAction;
 use quorate_console::audit::AuditOutcome;
@@ -28,15 +28,6 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
-
-/// How long a stopping node keeps serving after it has withdrawn from the Sentinels. That covers
-/// the delay of their events, and clients that have just been given this node's address.
-const REDIRECT_TIME: Duration = Duration::from_millis(500);
-
-/// How long a stopping node pauses writes before it withdraws from the Sentinels. On their event,
-/// go-redis closes its connections and resends the unanswered commands, so none may be running. The
-/// pause lasts until the end of [`REDIRECT_TIME`].
-const QUIESCE_TIME: Duration = Duration::from_millis(150);
 
 /// How long a stopping node waits for clients to read their last replies.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -129,15 +120,12 @@ impl Node {
         let cluster_stays_up = cluster_stays_up && self.router.has_peers();
         self.metrics.do_send(metrics::Stopping);
         let redirects = cluster_stays_up && self.router.sentinel.is_some();
-        if redirects && enabled(Rule::RedirectionsPauseWrites) {
-            for bucket in &self.router.buckets {
-                bucket.do_send(bucket::HoldWrites(QUIESCE_TIME + REDIRECT_TIME));
-            }
-            sleep(QUIESCE_TIME).await;
+        if redirects {
+            sleep(pause_writes(&self.router.buckets)).await;
         }
         self.router.notify_sentinel(AvailabilityEvent::Stopping);
         if redirects {
-            sleep(REDIRECT_TIME).await;
+            sleep(WITHDRAWAL_TIME).await;
         }
         self.clients.abort();
         if cluster_stays_up {

@@ -8,6 +8,7 @@ use crate::actors::messages::bucket::{self, BucketAddress, SetMap};
 use actix::{Actor, AsyncContext, Context, Handler, Message, MessageResult, SpawnHandle};
 use quorate_base::archive::RoleState;
 use quorate_base::ids::NodeId;
+use quorate_base::rules::{Rule, enabled};
 use quorate_cluster::availability::{
     Availability, AvailabilityEvent, AvailabilityReport, HostSet, REDIAL_MAX,
 };
@@ -25,6 +26,13 @@ const ISOLATED_ELECTIONS: u32 = 3;
 /// The interval at which the client connections are compared with their limit.
 const COUNT_INTERVAL: Duration = Duration::from_millis(250);
 
+/// The time that clients need to leave a node that has withdrawn from the Sentinels. That covers the
+/// delay of their events, and clients that have just been given this node's address.
+pub(super) const WITHDRAWAL_TIME: Duration = Duration::from_millis(500);
+
+/// The time for which a node pauses writes before it withdraws.
+const QUIESCE_TIME: Duration = Duration::from_millis(150);
+
 /// The actor that tracks the availability of all nodes.
 pub struct Sentinel {
     own: NodeId,
@@ -41,6 +49,9 @@ pub struct Sentinel {
     clients_max: Arc<AtomicUsize>,
     /// The timer that runs while the node is outranked, until it withdraws.
     withdrawal: Option<SpawnHandle>,
+    is_drained: bool,
+    /// The latest map's event, while a drain waits for the running writes.
+    postponed: Option<AvailabilityEvent>,
     /// The time after which a node that is cut off disconnects its clients, and its running timer.
     isolated_max: Duration,
     isolation: Option<SpawnHandle>,
@@ -104,6 +115,8 @@ impl Sentinel {
             connected,
             clients_max,
             withdrawal: None,
+            is_drained: is_drained(own, map),
+            postponed: None,
             isolated_max: config.replication.election_timeout * ISOLATED_ELECTIONS,
             isolation: None,
         })
@@ -177,11 +190,25 @@ fn quorum(config: &Config, map: &ClusterMap) -> usize {
     if needs_majority { map.voters().count() / 2 + 1 } else { 1 }
 }
 
+/// Pauses writes until the clients have left, and returns the delay after which the node may withdraw.
+/// On the Sentinels' event, go-redis closes its connections and resends the unanswered commands, so none
+/// may be running.
+pub(super) fn pause_writes(buckets: &[BucketAddress]) -> Duration {
+    if enabled(Rule::RedirectionsPauseWrites) {
+        let pause = QUIESCE_TIME + WITHDRAWAL_TIME;
+        buckets.iter().for_each(|bucket| bucket.do_send(bucket::HoldWrites(pause)));
+    }
+    QUIESCE_TIME
+}
+
+fn is_drained(own: NodeId, map: &ClusterMap) -> bool {
+    map.members.get(&own).is_some_and(|member| member.is_drained())
+}
+
 /// Returns the event that puts `map` into force on node `own`.
 fn reconfigured(own: NodeId, quorum: usize, map: &ClusterMap) -> AvailabilityEvent {
-    let is_drained = map.members.get(&own).is_some_and(|member| member.is_drained());
     let joining = map.nodes_in(MemberState::Joining).collect();
-    AvailabilityEvent::Reconfigured { quorum, joining, is_drained }
+    AvailabilityEvent::Reconfigured { quorum, joining, is_drained: is_drained(own, map) }
 }
 
 fn leaders(map: &ClusterMap) -> Vec<NodeId> {
@@ -236,7 +263,20 @@ impl Handler<SetMap> for Sentinel {
             ..SentinelView::clone(&self.view.borrow())
         };
         self.update_view(view);
-        self.observe(reconfigured(self.own, quorum, &map), ctx);
+        let event = reconfigured(self.own, quorum, &map);
+        let was_drained = std::mem::replace(&mut self.is_drained, is_drained(self.own, &map));
+        if self.is_drained && !was_drained {
+            ctx.run_later(pause_writes(&self.buckets), |sentinel, ctx| {
+                sentinel
+                    .postponed
+                    .take()
+                    .into_iter()
+                    .for_each(|event| sentinel.observe(event, ctx));
+            });
+        } else if self.postponed.is_none() {
+            return self.observe(event, ctx);
+        }
+        self.postponed = Some(event);
     }
 }
 

@@ -59,7 +59,9 @@ struct ProxyOptions {
 
 /// Returns the role's command-line definition.
 pub(crate) fn command() -> clap::Command {
-    ProxyOptions::command()
+    let help =
+        "Any nodes, as redis://HOST:PORT,HOST:PORT or rediss:// for TLS [default: QUORATE_URL]";
+    ProxyOptions::command().mut_arg("cluster_url", |url| url.help(help))
 }
 
 /// Runs the proxy until it is stopped, and returns the exit code.

@@ -4,8 +4,8 @@
 //!   disturbed.
 //! - `documented error`: an error is one that a fault explains, and does not precede the first
 //!   fault.
-//! - `invisible failover`: no request has an unknown outcome while only a minority of the other
-//!   nodes fails. A client of the proxy then sees no failure at all, whichever nodes fail.
+//! - `invisible failover`: no request has an unknown outcome while only one link or a minority
+//!   of the other nodes fails. A client of the proxy then sees no failure at all, whichever nodes fail.
 //! - `progress`: once the faults are repaired, every client completes a write on its own node.
 
 use crate::connection::Connection;

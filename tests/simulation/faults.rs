@@ -5,6 +5,7 @@ use crate::plan::{PEER_PORT, Shape, pick};
 use clap::ValueEnum;
 use fastrand::Rng;
 use quorate_transport::socket::network::{self, EndId};
+use std::cell::Cell;
 use std::fmt;
 use std::net::IpAddr;
 use std::rc::Rc;
@@ -60,6 +61,8 @@ pub struct Fault {
     may_spread: bool,
     /// The seed of the details, such as the paths that a partition cuts.
     seed: u64,
+    /// Whether the fault has begun, and has turned out to affect only the link between two nodes.
+    pub cuts_one_link: Rc<Cell<bool>>,
 }
 
 /// The earliest loss of a disk, in ms.
@@ -104,6 +107,7 @@ pub fn schedule(rng: &mut Rng, shape: &Shape, kinds: &[FaultKind]) -> (Vec<Fault
             may_freeze: !kinds.contains(&FaultKind::ClockJump),
             may_spread: true,
             seed: rng.u64(..),
+            cuts_one_link: Rc::default(),
         });
         // A fault often strikes during the recovery from the previous one.
         start_ms += if rng.u8(..3) == 0 { rng.u64(..700) } else { rng.u64(..2 * gap_ms) };
@@ -183,7 +187,11 @@ impl Fault {
                 machine.step_wall_clock(ms);
                 vec![Box::new(move || machine.step_wall_clock(-ms))]
             }
-            FaultKind::Partition => partition(machine, machines, rng),
+            FaultKind::Partition => {
+                let (repairs, links) = partition(machine, machines, rng);
+                self.cuts_one_link.set(links == 1);
+                repairs
+            }
             FaultKind::Stall => {
                 let Some(end) = choose_connection(machine, rng) else { return Vec::new() };
                 let ends = if rng.bool() { vec![end] } else { vec![end, end.other()] };
@@ -223,8 +231,9 @@ async fn pause_later(machine: Rc<Machine>, delay: Duration, length: Duration) {
     resume();
 }
 
-/// Cuts the paths between a group around `machine` and either all other machines or one of them.
-fn partition(machine: &Machine, machines: &[Rc<Machine>], rng: &mut Rng) -> Vec<Repair> {
+/// Cuts the paths between a group around `machine` and either all other machines or one of them. Also
+/// returns the number of affected links.
+fn partition(machine: &Machine, machines: &[Rc<Machine>], rng: &mut Rng) -> (Vec<Repair>, usize) {
     let (mut inside, mut outside): (Vec<&Rc<Machine>>, Vec<_>) =
         machines.iter().partition(|other| other.id == machine.id);
     rng.shuffle(&mut outside);
@@ -253,7 +262,7 @@ fn partition(machine: &Machine, machines: &[Rc<Machine>], rng: &mut Rng) -> Vec<
         network::with(|network| network.set_cut(from, to, true));
         Box::new(move || network::with(|network| network.set_cut(from, to, false)))
     };
-    paths.into_iter().map(cut).collect()
+    (paths.into_iter().map(cut).collect(), inside.len() * outside.len())
 }
 
 /// Resets the peer connections between two hosts, at both ends or only at those of one host.

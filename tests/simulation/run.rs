@@ -123,22 +123,27 @@ impl Context {
     }
 
     /// Returns whether a request that `node` has had since `since` must get its true reply, because
-    /// only a minority of the other nodes has failed meanwhile or shortly before.
+    /// only one link, or a minority of the other nodes, has failed meanwhile or shortly before.
     pub fn must_hide_failures(&self, node: u16, since: Instant) -> bool {
         let since = self.begun.max(since.checked_sub(SETTLING).unwrap_or(self.begun));
         let window = since - self.begun..self.begun.elapsed();
-        let is_tolerated = |fault: &Fault| match fault.kind {
-            FaultKind::Crash | FaultKind::Restart | FaultKind::Pause | FaultKind::Suspend => true,
+        let is_other = |fault: &&Fault| match fault.kind {
+            FaultKind::Crash | FaultKind::Restart | FaultKind::Pause | FaultKind::Suspend => false,
             // These may take effect long after their start.
             FaultKind::SyncError | FaultKind::LostDisk | FaultKind::FullDisk => {
-                fault.start > window.end
+                fault.start <= window.end
             }
-            _ => fault.start > window.end || fault.start + fault.length < window.start,
+            _ => fault.start <= window.end && fault.start + fault.length >= window.start,
         };
         let disturbed = (1..=self.machines.len() as u16).filter(|id| self.is_disturbed(*id, since));
-        self.plan.faults.iter().all(is_tolerated)
-            && (node == CLIENTS || !self.is_disturbed(node, since))
-            && self.plan.tolerated_failures().is_some_and(|most| disturbed.count() <= most)
+        let disturbed = disturbed.count();
+        let failures = match Vec::from_iter(self.plan.faults.iter().filter(is_other))[..] {
+            [] => disturbed,
+            [only] if only.cuts_one_link.get() && disturbed == 0 => 1,
+            _ => return false,
+        };
+        (node == CLIENTS || !self.is_disturbed(node, since))
+            && self.plan.tolerated_failures().is_some_and(|most| failures <= most)
     }
 
     /// Returns whether a request to `node` may fail.

@@ -353,6 +353,14 @@ SealedPartitionsKeepOutcomes,
     LostWatchesAbort,
     /// Only the cluster that was sent a window can prove that its requests have not run.
     OnlyTheSameClusterGivesProof,
+    /// A node's rejection of a repeated request does not claim that the request never ran.
+    RejectionsRespectDoubt,
+    /// A node starts no request of a window after its lease.
+    WindowsHaveLeases,
+    /// A proxy continues only after the lease of a window that it could not fence.
+    ProxiesOutwaitLeases,
+    /// A leader that has lost a link hands over to a replica that has not.
+    LeadersAvoidBrokenLinks,
     /// A snapshot contains the receipts.
     SnapshotsKeepReceipts,
     /// An origin does not release the receipts of a request that it may still query.

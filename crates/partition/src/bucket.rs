@@ -39,6 +39,7 @@ mod participation;
 mod partition_set;
 mod pauses;
 pub mod quorum;
+mod reach;
 mod receipts;
 mod recovery;
 pub mod replication;
@@ -222,7 +223,7 @@ impl<M: StateMachine> Bucket<M> {
             maintenance: Maintenance::default(),
             pace: ComparisonPace::default(),
             tails: TailBudget::default(),
-            leaders: LeaderBalancer::new(topology.placement().clone()),
+            leaders: LeaderBalancer::new(node, topology.placement().clone()),
             participation: Participation::default(),
             eventual: EventualReplicas::default(),
             succession: Succession::default(),
@@ -590,6 +591,7 @@ impl<M: StateMachine> Bucket<M> {
         let Bucket { partitions, liveness, maintenance, leaders, .. } = self;
         maintenance.check_backups(partitions, now);
         self.participation.verify(partitions, out);
+        leaders.avoid_broken_links(partitions, liveness, now);
         leaders.transfer_to_preferred(partitions, liveness, now);
         maintenance.expire(partitions, now);
         let busy = run_background_work(partitions);

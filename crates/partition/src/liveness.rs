@@ -60,6 +60,11 @@ impl Liveness {
         self.incarnations.contains_key(&node) && !self.is_unavailable(node)
     }
 
+    /// Returns the other nodes that are connected and responsive.
+    pub(crate) fn available(&self) -> impl Iterator<Item = NodeId> {
+        self.incarnations.keys().copied().filter(|node| !self.is_unavailable(*node))
+    }
+
     /// Records that an incarnation of a node has exited.
     pub(crate) fn mark_exited(&mut self, node: NodeId, incarnation: Incarnation) {
         self.unreachable.insert(node);

@@ -45,6 +45,8 @@ pub struct ProxyLink {
     reported: u64,
     /// The requests of the window that were answered without running.
     replayed: BTreeSet<u64>,
+    /// The number of the window's requests that have passed the node's checks, such as the ACL.
+    accepted: u64,
     /// The reason why the connection must end, if there is one.
     failure: Option<ToProxy>,
     /// The number of the request that began the open transaction.
@@ -90,7 +92,19 @@ impl ProxyLink {
         (self.next, self.reported) = (window.id.first, window.id.first);
         self.is_changed |= window.kind == WindowKind::Setup;
         self.replayed.clear();
+        self.accepted = 0;
         self.window = window;
+    }
+
+    /// Returns whether the window's lease has ended, so that no further request may start. `mono` reads
+    /// the node's monotonic clock.
+    pub fn has_expired(&self, mono: impl FnOnce() -> u64) -> bool {
+        self.window.lease_end.is_some_and(|end| mono() >= end && enabled(Rule::WindowsHaveLeases))
+    }
+
+    /// Makes the connection end, so that the proxy sends the remaining requests again.
+    pub fn give_back(&mut self) {
+        self.fail(if self.is_reported() { ToProxy::Returned } else { ToProxy::Failed });
     }
 
     /// Returns the memory of the recovered answers in bytes.
@@ -124,6 +138,7 @@ impl ProxyLink {
         is_queued: bool,
     ) -> Option<&[u8]> {
         let number = self.next.saturating_add(gathered as u64);
+        self.accepted += 1;
         self.is_changed |= spec.data().is_none() && spec.callee().is_none();
         let is_multi = matches!(spec.run, Run::Control(Control::Multi));
         if is_multi && !is_queued {
@@ -186,10 +201,16 @@ impl ProxyLink {
 
     fn replay(&mut self, number: u64, effect: CommandEffect, tables: TableSet) -> Option<&[u8]> {
         let recovered = self.window.recovered.as_ref()?;
+        let follows_rejection = self.window.id.first.saturating_add(self.accepted) <= number
+            && enabled(Rule::RejectionsRespectDoubt);
         let answer = match recovered.answers.get(&number) {
             _ if effect != CommandEffect::Write => unreceipted(effect)?,
             Some(answer) => answer,
             None if !tables.iter().all(|table| recovered.proved.contains(table)) => IN_DOUBT,
+            // The rejected request may be the `MULTI` of a transaction that has run.
+            None if follows_rejection && recovered.answers.range(number..).next().is_some() => {
+                IN_DOUBT
+            }
             None if recovered.overtaken.contains(&number) => OVERTAKEN,
             None => return None,
         };
@@ -215,15 +236,21 @@ impl ProxyLink {
             self.failure = Some(ToProxy::Failed);
         } else if self.window.kind == WindowKind::Setup {
             self.failure = Some(ToProxy::Ended);
-        } else if !is_replayed && self.has_run(number) {
-            // This node has rejected a request that the lost one ran, perhaps after a change of the ACL.
+        } else if !is_replayed && let Some(truth) = self.correct(number, reply) {
             out.truncate(start);
-            out.extend_from_slice(APPLIED);
+            out.extend_from_slice(truth);
         }
     }
 
-    fn has_run(&self, number: u64) -> bool {
-        self.window.recovered.as_ref().is_some_and(|outcome| outcome.answers.contains_key(&number))
+    /// Returns the reply that replaces this node's error, if the lost node may have run the request. This
+    /// node may still be starting, or the user's rights may have changed.
+    fn correct(&self, number: u64, error: &[u8]) -> Option<&'static [u8]> {
+        let outcome = self.window.recovered.as_ref().filter(|outcome| number < outcome.end)?;
+        match outcome.answers.contains_key(&number) {
+            _ if !enabled(Rule::RejectionsRespectDoubt) => None,
+            true => Some(APPLIED),
+            false => (is_transient(error) || !outcome.is_proved()).then_some(IN_DOUBT),
+        }
     }
 
     /// Returns whether an earlier node may have queued the window's commands. A full node must then

@@ -10,7 +10,7 @@
 //! The proxy therefore never parses a reply. It is an ordinary client with its user's rights, so a
 //! node trusts nothing in these messages beyond their effect on that user.
 
-use quorate_base::ids::{ClusterId, Millis, TableSet};
+use quorate_base::ids::{ClusterId, Millis, TableIndex, TableSet};
 use quorate_batch::tag::{decode, encode};
 use quorate_commands::argv::Argv;
 use quorate_commands::client::WrittenTables;
@@ -88,6 +88,9 @@ pub struct WindowHeader {
     pub is_final: bool,
     /// Whether the client has watched keys through an earlier connection.
     pub has_lost_watch: bool,
+    /// The node's monotonic time from which it must start none of the requests. Only a window with
+    /// requests that cannot be fenced has such a lease.
+    pub lease_end: Option<u64>,
     /// The time in ms that a blocking command has waited on earlier connections.
     pub waited_ms: u64,
     /// For a setup, the tables that the client has written through earlier connections.
@@ -150,6 +153,13 @@ pub struct WindowOutcome {
     pub overtaken: BTreeSet<u64>,
 }
 
+impl WindowOutcome {
+    /// Returns whether no write without an answer has had an effect, in any table.
+    pub(crate) fn is_proved(&self) -> bool {
+        TableIndex::all().all(|table| self.proved.contains(table))
+    }
+}
+
 /// A node's message that is not for the client.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ToProxy {
@@ -184,6 +194,10 @@ pub struct ProxyStatus {
     pub is_cut_off: bool,
     /// The node's wall clock.
     pub time: Millis,
+    /// The node's monotonic clock in ms.
+    pub mono: u64,
+    /// Whether any table is eventual. Its writes cannot be fenced.
+    pub has_eventual_tables: bool,
     /// Whether the window is a blocked command, whose next attempt will have `time` as its stamp.
     pub is_waiting: bool,
     /// A number that changes when a table moves to partitions that lack its receipts.

@@ -11,6 +11,9 @@
 //!
 //! The caller moves bytes between the sockets and a [`Relay`], and then calls [`Relay::advance`].
 //!
+//! Messages, administrative commands and the writes of eventual tables cannot be fenced. Their window has
+//! a *lease* instead: the node starts them only before its end, and the client continues only after it.
+//!
 //! A client waits for the directory's `wait_ms`. Its next window is then *final*: the node returns its
 //! errors instead of failing the window. If no node can be reached even for that, the relay itself
 //! replies with errors, and disconnects the client.
@@ -54,6 +57,9 @@ const STAY_MS: u64 = 2_000;
 
 /// The time in ms within which the proxy reads a closed connection's last bytes, once its client does.
 const BACKLOG_MS: u64 = 5_000;
+
+/// The age in ms of a node's status above which it is renewed before a lease is derived from it.
+const STATUS_AGE_MAX_MS: u64 = 2_000;
 
 const UNREACHABLE: &[u8] =
     b"-CLUSTERDOWN the proxy reaches no node: the command was not executed\r\n";
@@ -105,6 +111,8 @@ struct SentWindow {
     id: WindowId,
     plan: WindowPlan,
     cluster: Option<ClusterId>,
+    /// The time by which the window's lease has certainly ended, if it has one.
+    lease_end: Option<u64>,
 }
 
 /// The state of a connection as of the last progress.
@@ -164,9 +172,11 @@ pub struct Relay {
     last_input: u64,
     /// The time of the first failure since the last success, and the number of failures.
     failing: Option<(u64, u32)>,
-    /// The number of nodes that have been silent during the current window.
-    silences: u32,
+    /// The number of attempts at the current window that have timed out.
+    timeouts: u32,
     retry_at: u64,
+    /// The time before which no window is sent, because a lost node could still start the last one.
+    resumes_at: u64,
     /// The time at which the client closed its sending half.
     input_ended_at: Option<u64>,
     /// Whether the client is gone, and the relay only has to fence its last window.
@@ -203,8 +213,9 @@ impl Relay {
             first_sent_at: None,
             last_input: 0,
             failing: None,
-            silences: 0,
+            timeouts: 0,
             retry_at: 0,
+            resumes_at: 0,
             input_ended_at: None,
             is_orphan: false,
         }
@@ -237,6 +248,7 @@ impl Relay {
         match self.stage {
             RelayStage::Detached if self.needs_node() => Some(self.retry_at.max(now + RETRY_MS)),
             RelayStage::Detached | RelayStage::Closed => None,
+            RelayStage::Idle if self.has_requests() => Some(self.resumes_at.max(now + 1)),
             RelayStage::Idle if !self.state.is_listening => None,
             _ => Some(now + HALF_CLOSE_MS),
         }
@@ -362,6 +374,12 @@ impl Relay {
             || self.failing.is_some_and(|(since, _)| now >= since + directory.wait_ms)
     }
 
+    /// Returns the time in ms for which a node may be silent, and the length of a lease. The request
+    /// itself may be stalling its nodes, so each attempt gets longer than the last.
+    fn timeout_ms(&self) -> u64 {
+        SILENCE_MS << self.timeouts.min(5)
+    }
+
     /// Applies the timeouts, and ends a client whose input has ended.
     fn check_time(&mut self, directory: &NodeDirectory, counts: &mut RelayCounts, now: u64) {
         let is_quiet = matches!(self.stage, RelayStage::Detached | RelayStage::Closed)
@@ -371,9 +389,8 @@ impl Relay {
         }
         if is_quiet || !self.wants_replies() {
             self.last_input = now;
-        } else if now >= self.last_input + (SILENCE_MS << self.silences.min(5)) {
-            // The request itself may be stalling its nodes, so each gets longer than the last.
-            self.silences += u32::from(self.stage == RelayStage::Running);
+        } else if now >= self.last_input + self.timeout_ms() {
+            self.timeouts += u32::from(self.stage == RelayStage::Running);
             self.on_node_lost(counts, now);
         }
         if let Some(ended_at) = self.input_ended_at {
@@ -454,7 +471,7 @@ impl Relay {
 
     /// Resolves the doubt about the last window, if there is any.
     fn recover(&mut self, directory: &NodeDirectory) {
-        let Some(SentWindow { id, plan, cluster }) = self.sent else { return self.requeue() };
+        let Some(SentWindow { id, plan, cluster, .. }) = self.sent else { return self.requeue() };
         let own = self.status.membership.as_ref().map(|own| own.cluster);
         // Without a known cluster, the client had not logged in, or was about to.
         let is_same = own.is_some()
@@ -487,6 +504,12 @@ impl Relay {
     fn on_recovered(&mut self, mut outcome: Box<WindowOutcome>, floor: u64) {
         if self.is_orphan {
             return self.stage = RelayStage::Closed;
+        }
+        if let Some(SentWindow { plan, lease_end: Some(end), .. }) = self.sent
+            && (plan.has_other_effect || !outcome.is_proved())
+            && enabled(Rule::ProxiesOutwaitLeases)
+        {
+            self.resumes_at = end;
         }
         if let Some(earlier) = self.recovered.take() {
             outcome.end = outcome.end.max(earlier.end);
@@ -549,8 +572,21 @@ impl Relay {
         {
             return self.detach();
         }
-        let plan = self.requests.plan(self.next);
-        let stamp = Millis(self.status.time.0.saturating_add(now - self.status_at));
+        if now >= self.resumes_at {
+            self.send_window(is_final, now);
+        }
+    }
+
+    fn send_window(&mut self, is_final: bool, now: u64) {
+        let (mut plan, age) = (self.requests.plan(self.next), now - self.status_at);
+        let is_leased = !self.state.is_bound
+            && (plan.has_other_effect || plan.writes && self.status.has_eventual_tables);
+        if is_leased && age > STATUS_AGE_MAX_MS {
+            // The node answers an empty window with its status.
+            plan = WindowPlan { end: self.next, ..WindowPlan::default() };
+        }
+        let lease = (is_leased && plan.end > self.next).then(|| self.timeout_ms());
+        let stamp = Millis(self.status.time.0.saturating_add(age));
         if self.epoch == 0 {
             self.epoch = stamp.0.max(1);
         }
@@ -561,6 +597,8 @@ impl Relay {
             id,
             is_final: is_final || self.state.is_bound,
             has_lost_watch: self.has_lost_watch && enabled(Rule::LostWatchesAbort),
+            // An eighth allows for the drift between the two clocks.
+            lease_end: lease.map(|ms| self.status.mono.saturating_add((age + ms) / 8 * 7)),
             waited_ms: now - *self.first_sent_at.get_or_insert(now),
             recovered: self.recovered.clone(),
             ..WindowHeader::default()
@@ -568,8 +606,8 @@ impl Relay {
         ToNode::Window(header).write(&mut self.to_node);
         self.to_node.extend_from_slice(self.requests.bytes(first..plan.end));
         let cluster = self.status.membership.as_ref().map(|own| own.cluster);
-        (self.sent, self.stage, self.last_input) =
-            (Some(SentWindow { id, plan, cluster }), RelayStage::Running, now);
+        self.sent = Some(SentWindow { id, plan, cluster, lease_end: lease.map(|ms| now + ms) });
+        (self.stage, self.last_input) = (RelayStage::Running, now);
     }
 
     fn on_data(&mut self, kind: FrameKind, data: &[u8]) {
@@ -634,7 +672,16 @@ impl Relay {
                 (self.sent, self.stage) = (None, RelayStage::Closed);
             }
             (ToProxy::Returned, stage) => {
-                self.sent.take_if(|_| stage == RelayStage::Running);
+                let sent = self.sent.take_if(|_| stage == RelayStage::Running);
+                // The lease may have been too short for a large request.
+                let is_late = |end| now + SILENCE_MS / 2 >= end;
+                self.timeouts +=
+                    u32::from(sent.and_then(|sent| sent.lease_end).is_some_and(is_late));
+                self.fail_over(counts, now);
+            }
+            (ToProxy::Failed, RelayStage::Running) => {
+                // The node has ended the connection, and starts nothing more.
+                self.sent.iter_mut().for_each(|sent| sent.lease_end = None);
                 self.fail_over(counts, now);
             }
             (ToProxy::Failed | ToProxy::Recovered { .. }, _) => self.fail_over(counts, now),
@@ -685,7 +732,7 @@ impl Relay {
         }
         sent.id.first = next;
         if next == sent.id.end {
-            (self.sent, self.stage, self.silences) = (None, RelayStage::Idle, 0);
+            (self.sent, self.stage, self.timeouts) = (None, RelayStage::Idle, 0);
         }
         self.flush();
         if next == self.next {

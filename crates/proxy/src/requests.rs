@@ -2,6 +2,9 @@
 //!
 //! A read has no receipt, so a failover repeats it. In `GET n`, `INCR n`, the repeated `GET` would see
 //! the increment. A window therefore ends before a write to a key that it reads.
+//!
+//! A command without a receipt, such as `PUBLISH`, must start within its window's lease. It therefore
+//! follows no command with keys, which could delay it.
 
 use crate::effect::CommandEffect;
 use crate::protocol::{WINDOW_REQUESTS_MAX, WindowOutcome};
@@ -243,6 +246,7 @@ impl Requests {
         let (mut plan, mut read) =
             (WindowPlan { end: first, ..WindowPlan::default() }, KeyUnion::default());
         let (start, count) = (self.start_of(first), self.from(first).len());
+        let mut may_wait = false;
         for request in self.from(first).take(WINDOW_REQUESTS_MAX) {
             // The earlier replies must not wait for a blocking command.
             let blocks = request.is_blocking && !request.is_queued;
@@ -250,9 +254,11 @@ impl Requests {
                 && !request.is_queued
                 && read.overlaps(&request.keys)
                 && enabled(Rule::WindowsEndBeforeConflictingWrites);
-            if plan.end > first && (blocks || conflicts) {
+            let is_delayed = may_wait && request.has_other_effect && !request.is_queued;
+            if plan.end > first && (blocks || conflicts || is_delayed) {
                 break;
             }
+            may_wait |= (request.reads || request.writes) && !request.is_queued;
             plan.end += 1;
             plan.writes |= request.writes;
             plan.has_other_effect |= request.has_other_effect;
@@ -346,6 +352,13 @@ mod tests {
             [1, 1, 2, 1]
         );
         assert_eq!(windows(&["MULTI", "AUTH u p", "EXEC", "SET a 3"]), [2, 1, 1]);
+    }
+
+    #[test]
+    fn command_without_a_receipt_follows_no_command_with_keys() {
+        let publish = "PUBLISH news x";
+        assert_eq!(windows(&["PING", publish, publish, "SET a 1", publish, "GET a"]), [4, 2]);
+        assert_eq!(windows(&["MULTI", "SET a 1", publish, "EXEC", publish]), [4, 1]);
     }
 
     #[test]

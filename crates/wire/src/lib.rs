@@ -45,6 +45,7 @@ use quorate_store::eviction::MemoryReport;
 use quorate_store::waiters::{PendingKeys, RollCall, Waiter};
 use quorate_txn::protocol::{ToCoordinator, ToPartition};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 
 /// A message from one node to another.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -216,6 +217,9 @@ pub enum Packet {
     /// The milliseconds for which `CLIENT PAUSE` still holds the sender's clients, or 0 after a
     /// pause. Sent after every change, and on each new link during a pause.
     Paused(u64),
+    /// The nodes that respond to the sender, including itself. Sent after every change, and on each
+    /// new link.
+    Reaches(BTreeSet<NodeId>),
     /// A `CLUSTER TRANSFER` on the sender has made this node the partition's preferred leader.
     Preferred(PartitionId, NodeId),
     /// The addresses of a silent connection as the sender sees them. They show the receiver whether
@@ -509,6 +513,7 @@ impl Packet {
                 extent.partition(call.partition)?;
                 PacketBounds::term(call.term)
             }
+            Packet::Reaches(nodes) => nodes.iter().try_for_each(|node| extent.node(*node)),
             Packet::Verified(ids) => extent.partitions(ids),
             Packet::Wake(waiters) => waiters.iter().try_for_each(|waiter| extent.node(waiter.node)),
             Packet::Published { bytes, .. } => {

@@ -1,11 +1,31 @@
 //! Passes the failure detector's reports to the partitions and to this thread's clients.
 
 use super::Bucket;
-use crate::actors::messages::bucket::{DiskBusy, NodeBusy, NodeDown, NodeSuspected, NodeUp};
+use crate::actors::messages::bucket::{
+    DiskBusy, NodeBusy, NodeDown, NodeReaches, NodeSuspected, NodeUp,
+};
 use crate::actors::messages::peer::SendPacket;
 use actix::{Context, Handler};
 use quorate_base::rules::{Rule, enabled};
 use quorate_wire::Packet;
+
+impl Bucket {
+    /// Reports the nodes that respond to this one. All threads see the same nodes, so only the first
+    /// one does so.
+    fn report_reach(&self) {
+        if let Some(worker) = self.worker.as_ref().filter(|worker| worker.routes.is_own(0)) {
+            worker.router.broadcast(&Packet::Reaches(self.core.reach(worker.router.node)));
+        }
+    }
+}
+
+impl Handler<NodeReaches> for Bucket {
+    type Result = ();
+
+    fn handle(&mut self, NodeReaches(node, reached): NodeReaches, _: &mut Context<Self>) {
+        self.core.leaders.record_reach(node, reached);
+    }
+}
 
 impl Handler<NodeUp> for Bucket {
     type Result = ();
@@ -16,6 +36,7 @@ impl Handler<NodeUp> for Bucket {
             worker.on_node_up(&hello);
         }
         self.send_pause(hello.node);
+        self.report_reach();
         // The node may have been disconnected when these leaders were elected.
         let Some(router) = self.worker.as_ref().map(|worker| &worker.router) else { return };
         let Some(link) = router.link(hello.node) else { return };
@@ -37,6 +58,7 @@ impl Handler<NodeDown> for Bucket {
     fn handle(&mut self, down: NodeDown, _: &mut Context<Self>) {
         let now = self.now();
         self.core.node_down(down.node, down.ended, now, &mut self.out);
+        self.report_reach();
         if down.dead || !enabled(Rule::LostLinksKeepLeases) {
             self.core.leaders.leader_died(&mut self.core.partitions, down.node, now);
         }
@@ -81,6 +103,7 @@ impl Handler<NodeSuspected> for Bucket {
             true => self.core.node_suspected(request.node, now, &mut self.out),
             false => self.core.node_trusted(request.node, now),
         }
+        self.report_reach();
         if let Some(worker) = &self.worker {
             worker.on_node_suspected(request.node, request.suspected);
         }

@@ -130,6 +130,11 @@ impl PeerLink {
                     bucket.do_send(bucket::Preferred(partition, node));
                 }
             }
+            Packet::Reaches(nodes) => {
+                for bucket in &router.buckets {
+                    bucket.do_send(bucket::NodeReaches(self.other, nodes.clone()));
+                }
+            }
             Packet::Paused(ms) => {
                 for bucket in &router.buckets {
                     bucket.do_send(bucket::NodePaused(self.other, ms));

@@ -44,7 +44,7 @@ address! {
     AddMonitor, ApplySubscriptions, AuthenticateHttp, BucketQuery, BumpIncarnation, CallRoll, Connect,
     ConnectConsole, CutOff, DeliverMessages, Digested, DisconnectClients, DiskBusy, Drain, DropReplicas, Execute, Fetched, FlushPubSub,
     FlushRedirected, ForPartitions, Granted, HandOver, HoldWrites, Inherit,
-    Vacate, Invalidate, NodeBusy, NodeDown, NodePaused,
+    Vacate, Invalidate, NodeBusy, NodeDown, NodePaused, NodeReaches,
     NodeSuspected, NodeUp, Observe, Persisted, Pinned, PlaceReplica, Preferred, PubSubAck, Raft, RecordHostAction, RemoteMemory,
     ReplicasAnnounced, ReportLeaders, ReportWorkload, ResolveReplicas, RollReply, RunHttpCommand, SetMap, SetMetrics,
     SetReadiness, SetSettings, SetStats, SetUsers, ShowDenials, SnapshotEvent, Wake,
@@ -211,6 +211,11 @@ pub struct NodeBusy(pub NodeId);
 #[derive(Message)]
 #[rtype(result = "()")]
 pub struct NodePaused(pub NodeId, pub u64);
+
+/// The nodes that respond to another node.
+#[derive(Message)]
+#[rtype(result = "()")]
+pub struct NodeReaches(pub NodeId, pub std::collections::BTreeSet<NodeId>);
 
 /// A partition's preferred leader, according to a `CLUSTER TRANSFER` on another node.
 #[derive(Message)]

@@ -20,6 +20,9 @@ const SECOND_LOOK: Duration = Duration::from_millis(5);
 /// The delay before a node that is down is tried again.
 const REDIAL: Duration = Duration::from_millis(100);
 
+/// The further delay after a wrong response, such as a failed TLS handshake, which the node may log.
+const BACKOFF: Duration = Duration::from_secs(1);
+
 /// Watches a node until it has left the directory.
 pub(super) async fn watch(address: &NodeAddress, proxy: &Proxy) {
     let (mut login, mut logged) = (proxy.settings.login.as_ref(), NodeFitness::Untried);
@@ -46,6 +49,9 @@ pub(super) async fn watch(address: &NodeAddress, proxy: &Proxy) {
                 proxy.directory.borrow_mut().on_down(address, proxy.now());
                 if std::mem::replace(&mut logged, NodeFitness::Down) != NodeFitness::Down {
                     log::warn!(target: "proxy", "cannot reach {host}:{port}: {error}");
+                }
+                if error.kind() == io::ErrorKind::InvalidData {
+                    sleep(BACKOFF).await;
                 }
             }
         }
@@ -86,10 +92,13 @@ async fn follow(
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
         let foreign = |_| {
-            io::Error::other(format!(
-                "it is full, needs TLS or is no Quorate node: {:.120}",
-                input.escape_ascii().to_string()
-            ))
+            io::Error::new(
+                io::ErrorKind::InvalidData,
+                format!(
+                    "it is full, needs TLS or is no Quorate node: {:.120}",
+                    input.escape_ascii().to_string()
+                ),
+            )
         };
         let mut rest = &input[..];
         while let Some(piece) = frames.next(&mut rest).map_err(foreign)? {

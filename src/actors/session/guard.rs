@@ -138,6 +138,7 @@ impl Session {
             }
             Deferral::PauseEnded => self.wait_for_pause().await?,
             Deferral::Unsubscribed => self.leave_topics().await,
+            Deferral::Resent => self.return_window()?,
         }
         Ok(())
     }

@@ -35,6 +35,8 @@ pub(super) enum Deferral {
     PauseEnded,
     /// The client's subscriptions have been removed, which must precede a `RESET`.
     Unsubscribed,
+    /// The proxy sends the request again, because the lease of its window has ended.
+    Resent,
 }
 
 /// The action that follows the execution of the gathered requests.

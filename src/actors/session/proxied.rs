@@ -6,7 +6,7 @@ use super::{Session, State};
 use crate::actors::executor::{Executor, ReplyLimit, RoundTag};
 use crate::actors::worker::{ClientEntry, OutputBuffer, WorkerState};
 use crate::net::listen::SocketAddr;
-use quorate_base::ids::{ClusterId, Millis, PartitionId, TableIndex, TableSet};
+use quorate_base::ids::{ClusterId, Millis, Now, PartitionId, TableIndex, TableSet};
 use quorate_batch::Batch;
 use quorate_batch::tag::{FenceReply, WindowTag, decode};
 use quorate_cluster::map::MemberState;
@@ -175,7 +175,7 @@ fn status(worker: &WorkerState, entry: &ClientEntry, pulse: &Pulse, needs_nodes:
             nodes: nodes.collect(),
         }
     });
-    let (time, is_waiting) = ((worker.setup.clock)().wall, pulse.is_waiting.get());
+    let (Now { wall: time, mono }, is_waiting) = ((worker.setup.clock)(), pulse.is_waiting.get());
     if is_waiting {
         pulse.stamp.set(pulse.stamp.get().max(time));
     }
@@ -183,6 +183,8 @@ fn status(worker: &WorkerState, entry: &ClientEntry, pulse: &Pulse, needs_nodes:
         is_serving: wants_clients(worker) && is_active && !is_cut_off,
         is_cut_off,
         time,
+        mono,
+        has_eventual_tables: TableIndex::all().any(|one| worker.setup.slot_map.is_eventual(one)),
         is_waiting,
         layout: worker.layout.get(),
         membership: membership.filter(|own| own.cluster.0 != 0),
@@ -262,7 +264,8 @@ impl Session {
             worker.tracking().invalidate(state.client.id, None);
             output.send_messages();
         }
-        if is_setup || link.has_new_login() || now.0 >= status_at.0 + STATUS_MS {
+        let is_empty = link.window().id.first >= link.window().id.end;
+        if is_setup || is_empty || link.has_new_login() || now.0 >= status_at.0 + STATUS_MS {
             output.collect_control(&status(worker, entry, pulse, true))?;
             *status_at = now;
         }
@@ -275,6 +278,13 @@ impl Session {
             WindowProgress { is_watching: !state.watching.is_empty(), is_bound, ..progress };
         output.send_control(&ToProxy::Progress(progress))?;
         Ok(true)
+    }
+
+    /// Returns the unanswered requests of a window whose lease has ended.
+    pub(super) fn return_window(&mut self) -> io::Result<()> {
+        self.report_progress()?;
+        self.state.proxied.iter_mut().for_each(|proxied| proxied.link.give_back());
+        Ok(())
     }
 
     /// Tells a proxy why the Session ends. `is_orderly` is false after an error, when a request may have

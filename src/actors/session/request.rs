@@ -5,7 +5,7 @@
 
 use super::guard::{Denied, authorise};
 use super::input::GATHER_BYTES_MAX;
-use super::next::{Barrier, Next};
+use super::next::{Barrier, Deferral, Next};
 use super::programs::{add_cached_call, add_exec, cached_scripts};
 use super::pubsub::{forget_topics, publish};
 use super::transaction::{control_transaction, enqueue, forget_watched};
@@ -448,6 +448,9 @@ fn apply_modes(
     let gathered = executor.round.len();
     let reply = &mut Reply::new(executor.round.immediate(), state.client.resp3);
     if let Some(proxied) = &mut state.proxied {
+        if proxied.link.has_expired(|| (worker.setup.clock)().mono) {
+            return Break(Some(Next::Defer(Deferral::Resent)));
+        }
         let is_queued = state.queue.is_some();
         if let Some(answer) = proxied.link.on_request(spec, gathered, &state.client, is_queued) {
             reply.raw(answer);

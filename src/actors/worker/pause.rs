@@ -31,7 +31,7 @@ pub struct Pauses {
     paused: RefCell<Vec<Waker>>,
     /// The number of paused Sessions.
     blocked: Cell<u64>,
-    /// Whether the node is stopping, and has called [`Pauses::hold_writes`].
+    /// Whether the pause comes from [`Pauses::hold_writes`].
     is_handing_over: Cell<bool>,
 }
 
@@ -47,7 +47,7 @@ impl Pauses {
         self.pause.set(Some(before.map_or(pause, |before| before.and(pause))));
     }
 
-    /// Pauses writes while a stopping node's clients are redirected.
+    /// Pauses writes while the node's clients are redirected.
     pub fn hold_writes(&self, duration: Duration, now: Millis) {
         let until = Millis(now.0 + duration.as_millis() as u64);
         self.is_handing_over.set(true);
@@ -68,6 +68,7 @@ impl Pauses {
     /// Ends the pause and wakes the paused Sessions.
     pub(super) fn end(&self) {
         self.pause.set(None);
+        self.is_handing_over.set(false);
         self.paused.take().into_iter().for_each(Waker::wake);
     }
 

@@ -102,22 +102,36 @@ fn push_message_does_not_land_inside_a_reply_of_several_pages() {
 /// command to the next node.
 #[test]
 fn write_that_is_abandoned_on_a_sentinel_event_does_not_run() {
-    Setup::new().with("partitions: 3").detects(Rule::RedirectionsPauseWrites).run(|cluster| {
-        let mut sentinel = cluster.try_connect(1, SENTINEL_PORT).unwrap();
-        let offer = sentinel.call("SENTINEL GET-MASTER-ADDR-BY-NAME mymaster");
-        let node = (1..=3).find(|id| offer.contains(&host(*id))).unwrap();
-        let mut events = cluster.try_connect(node % 3 + 1, SENTINEL_PORT).unwrap();
-        events.call("SUBSCRIBE +switch-master");
-        let (mut leaving, mut staying) = (cluster.connect(node), cluster.connect(node));
-        cluster.advance(seconds(1));
-        cluster.terminate(node);
-        assert!(events.reply().contains("mymaster"));
-        leaving.send("INCR n");
-        // A busy client needs some time to react.
-        cluster.advance(ms(200));
-        drop(leaving);
-        assert_eq!(staying.call("INCR other"), "1");
-        cluster.wait_stopped(node);
-        assert_eq!(cluster.call(node % 3 + 1, "INCR n"), "1");
-    });
+    for stops in [true, false] {
+        Setup::new().with("partitions: 3").detects(Rule::RedirectionsPauseWrites).run(|cluster| {
+            let mut sentinel = cluster.try_connect(1, SENTINEL_PORT).unwrap();
+            let offer = sentinel.call("SENTINEL GET-MASTER-ADDR-BY-NAME mymaster");
+            let node = (1..=3).find(|id| offer.contains(&host(*id))).unwrap();
+            let mut events = cluster.try_connect(node % 3 + 1, SENTINEL_PORT).unwrap();
+            events.call("SUBSCRIBE +switch-master");
+            let (mut leaving, mut staying) = (cluster.connect(node), cluster.connect(node));
+            cluster.advance(seconds(1));
+            let drain =
+                format!(r#"CLUSTER RECONFIGURE [{{"drain":{{"node":{node},"force":false}}}}]"#);
+            let mut operator = cluster.connect(node % 3 + 1);
+            if stops {
+                cluster.terminate(node)
+            } else {
+                operator.send(&drain)
+            }
+            assert!(events.reply().contains("mymaster"));
+            leaving.send("INCR n");
+            // A busy client needs some time to react.
+            cluster.advance(ms(200));
+            drop(leaving);
+            assert_eq!(staying.call("INCR other"), "1");
+            if stops {
+                cluster.wait_stopped(node)
+            } else {
+                cluster.advance(seconds(1));
+                cluster.admin(&format!("undrain {node}"));
+            }
+            assert_eq!(cluster.call(node % 3 + 1, "INCR n"), "1");
+        });
+    }
 }

@@ -203,6 +203,32 @@ fn request_that_has_run_is_not_reported_as_rejected() {
 }
 
 #[test]
+fn node_that_is_starting_does_not_reject_a_write_that_may_have_run() {
+    setup().detects(Rule::RejectionsRespectDoubt).run(|cluster| {
+        let mut client = begin(cluster);
+        send_unanswered(cluster, &mut client, &["INCR n", "MULTI", "INCR n", "EXEC"]);
+        cluster.kill_all(&[1, 2, 3]);
+        cluster.launch(2);
+        let replies = [(); 4].map(|()| client.reply());
+        assert!([0, 3].iter().all(|at| replies[*at].starts_with("-UNKNOWN")), "{replies:?}");
+    });
+}
+
+#[test]
+fn transaction_is_not_repeated_as_single_commands() {
+    setup().detects(Rule::RejectionsRespectDoubt).run(|cluster| {
+        assert_eq!(cluster.call(1, "ACL SETUSER ann on >secret ~* +@all"), "OK");
+        let mut client = begin(cluster);
+        assert_eq!(client.call("AUTH ann secret"), "OK");
+        send_unanswered(cluster, &mut client, &["MULTI", "INCR n", "EXEC"]);
+        assert_eq!(cluster.call(2, "ACL SETUSER ann -multi"), "OK");
+        cluster.kill(1);
+        replies(&mut client, 3);
+        assert_eq!(client.call("GET n"), "\"1\"");
+    });
+}
+
+#[test]
 fn recovered_replies_may_exceed_the_limit_on_a_value() {
     setup().with("limits: { value: 1MiB }").run(|cluster| {
         let (mut client, job) = (begin(cluster), "x".repeat(400_000));
@@ -332,6 +358,82 @@ fn request_that_the_proxy_has_given_up_never_runs() {
             "[1 1 1]"
         );
         assert_late_request_is_rejected(cluster, &keys[0]);
+    });
+}
+
+/// The request reaches its node after the client has had its reply, and has sent a later write.
+#[test]
+fn request_that_cannot_be_fenced_never_starts_after_its_reply() {
+    let cases = [
+        ("SET n stale", "-UNKNOWN", "GET n", "nil"),
+        ("ACL SETUSER late", "-UNKNOWN", "ACL GETUSER late", "nil"),
+        ("PUBLISH news x", "0", "PING", "PONG"),
+    ];
+    for (index, (request, reply, check, expected)) in (0..).zip(cases) {
+        let setup = || Setup::elastic().with("tables: [{ index: 2, mode: eventual }]");
+        for (is_reset, setup) in [
+            (false, setup().detects(Rule::WindowsHaveLeases)),
+            (true, setup().detects(Rule::ProxiesOutwaitLeases)),
+        ] {
+            setup.run(|cluster| {
+                let (mut client, mut subscriber) = (begin(cluster), cluster.connect(2));
+                subscriber.call("SUBSCRIBE news");
+                assert_eq!(client.call("SELECT 2"), "OK");
+                // The node's status has different ages.
+                cluster.advance(ms(900) * index);
+                let node = node_of(&mut client);
+                cluster.delay_proxied_requests(node);
+                client.send(request);
+                if is_reset {
+                    cluster.advance(ms(20));
+                    cluster.reset_proxied(node);
+                }
+                assert!(client.reply().starts_with(reply));
+                cluster.heal();
+                cluster.advance(ms(300));
+                assert_eq!(client.call(check), expected);
+                assert_eq!(subscriber.reply_within(ms(100)), None);
+            });
+        }
+    }
+}
+
+#[test]
+fn lease_rejects_no_request_of_an_idle_or_paused_client() {
+    setup().run(|cluster| {
+        let (mut client, mut subscriber) = (begin(cluster), cluster.connect(2));
+        subscriber.call("SUBSCRIBE news");
+        assert_eq!(client.call("WATCH n"), "OK");
+        cluster.advance(seconds(20));
+        assert_eq!(client.exec(&["INCR n", "PUBLISH news x"]), "[1 1]");
+        assert_eq!(cluster.proxy_metric("failovers_total"), 0);
+        assert_eq!(cluster.call(1, "CLIENT PAUSE 2000 WRITE"), "OK");
+        assert_eq!(client.pipeline(&["PING", "PUBLISH news y", "INCR n"]), ["PONG", "1", "2"]);
+        assert_eq!(std::iter::from_fn(|| subscriber.reply_within(ms(100))).count(), 2);
+    });
+}
+
+#[test]
+fn wait_reports_on_the_writes_of_an_earlier_node() {
+    setup().run(|cluster| {
+        let mut client = begin(cluster);
+        assert_eq!(client.call("INCR n"), "1");
+        cluster.kill(1);
+        assert_eq!(client.call("WAIT 2 300"), "1");
+    });
+}
+
+#[test]
+fn pause_of_the_proxy_is_no_failure_of_its_nodes() {
+    setup().run(|cluster| {
+        let (mut watcher, mut worker) = (begin(cluster), client_at(cluster, 1));
+        assert_eq!(watcher.call("WATCH n"), "OK");
+        worker.send("BRPOP jobs 0");
+        cluster.advance(ms(50));
+        cluster.pause_proxy(|| cluster.advance(seconds(5)));
+        assert_eq!(watcher.exec(&["LPUSH jobs a"]), "[1]");
+        assert_eq!(worker.reply(), r#"["jobs" "a"]"#);
+        assert_eq!(cluster.proxy_metric("failovers_total"), 0);
     });
 }
 

@@ -244,6 +244,36 @@ fn client_of_a_deposed_leader_sees_no_error() {
     });
 }
 
+/// Node 1 keeps its quorum, so no election replaces it. Its reply to the first write is lost.
+#[test]
+fn broken_link_to_the_leader_is_only_a_delay() {
+    Setup::new().with("partitions: 3").detects(Rule::LeadersAvoidBrokenLinks).run(|cluster| {
+        let (keys, mut client) = (cluster.keys_everywhere("key"), cluster.connect(2));
+        cluster.cut_one_way(1, 2);
+        let cut_at = cluster.now();
+        client.send(&format!("INCR {}", keys[0]));
+        cluster.advance(ms(20));
+        cluster.cut(1, 2);
+        assert_eq!(client.reply(), "1");
+        assert!(cluster.now() - cut_at < seconds(3));
+        // The preferred leaders must not take their partitions back.
+        let increments = Vec::from_iter(keys.iter().map(|key| format!("INCR {key}")));
+        for round in 1..=30 {
+            let sent_at = cluster.now();
+            let reply = cluster.connect(round % 2 + 1).exec(&increments);
+            assert_eq!(reply, format!("[{} {round} {round}]", round + 1));
+            assert!(round == 1 || cluster.now() - sent_at < ms(200));
+            cluster.advance(ms(700));
+        }
+        cluster.heal();
+        cluster.wait_for("the leaders return", seconds(40), || {
+            (1..=3)
+                .all(|id| cluster.leader_of(&keys[usize::from(id) - 1], 3) == Some(id))
+                .then_some(())
+        });
+    });
+}
+
 /// Node 1 has accepted the write, but cannot learn its fate. Node 2 can.
 #[test]
 fn origin_resolves_a_write_that_a_deposed_leader_reports_as_unknown() {

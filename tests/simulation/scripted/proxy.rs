@@ -90,9 +90,9 @@ impl Cluster {
         self.stall_end(self.latest_proxied(id));
     }
 
-    /// Resets the proxy's latest connection to a node.
+    /// Resets the proxy's end of its latest connection to a node. The node does not notice at once.
     pub fn reset_proxied(&self, id: u16) {
-        let end = self.latest_proxied(id);
+        let end = self.latest_proxied(id).other();
         network::with(|network| network.reset(end));
     }
 

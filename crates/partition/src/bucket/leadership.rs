@@ -1,7 +1,7 @@
 //! Leader placement: transferring leadership before shutdown, returning it to the preferred node,
 //! and quickly replacing a dead leader.
 //!
-//! Raft elects a leader but leaves the choice of node to chance. This module adds three best-effort
+//! Raft elects a leader but leaves the choice of node to chance. This module adds four best-effort
 //! policies. Each results in a transfer or an election, which raft may reject.
 //!
 //! - A node that shuts down transfers each of its partitions to the reachable voter with the least
@@ -9,6 +9,7 @@
 //! - Every partition has a *preferred* leader, which spreads the load. Another leader transfers to
 //!   the preferred node once that node has been connected for a while, has caught up and is healthy
 //!   ([`super::failback`]). A worker thread returns one partition at a time.
+//! - A node with a broken link transfers its partitions to a voter without one ([`super::reach`]).
 //! - When the leader's process is known to be dead, the replicas skip the election timeout and
 //!   campaign one after another in a fixed order. If the leader is merely unresponsive, they do so
 //!   once the leases that they granted it expire.
@@ -17,12 +18,14 @@
 
 use super::PartitionSet;
 use super::failback::Failback;
+use super::reach::Reaches;
 use crate::{Liveness, Partition};
 use quorate_base::ids::{Incarnation, NodeId, Now, PartitionId};
+use quorate_base::rules::{Rule, enabled};
 use quorate_batch::machine::StateMachine;
 use quorate_cluster::placement::Placement;
 use quorate_consensus::{Group, Progress, ReplicaId, Role};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 /// The time in ms for which the preferred leader must have been connected before leadership returns
@@ -44,6 +47,7 @@ const ORDERED_CAMPAIGN_MS: u64 = 2_000;
 /// A Bucket's state for steering leadership towards particular nodes.
 #[derive(Debug)]
 pub struct LeaderBalancer {
+    node: NodeId,
     placement: Arc<Placement>,
     /// Overrides of the placement's preferred leader, by partition.
     ///
@@ -61,19 +65,22 @@ pub struct LeaderBalancer {
     leaderless: BTreeMap<PartitionId, (NodeId, u64)>,
     /// The health and backoff of each partition's preferred leader, unless that is this node.
     failbacks: BTreeMap<PartitionId, Failback>,
+    reaches: Reaches,
     /// Whether this node is shutting down and therefore avoids leadership.
     is_draining: bool,
 }
 
 impl LeaderBalancer {
     /// Creates a balancer that uses the placement's preferred leaders.
-    pub(crate) fn new(placement: Arc<Placement>) -> LeaderBalancer {
+    pub(crate) fn new(node: NodeId, placement: Arc<Placement>) -> LeaderBalancer {
         LeaderBalancer {
+            node,
             placement,
             overrides: BTreeMap::new(),
             linked: BTreeMap::new(),
             leaderless: BTreeMap::new(),
             failbacks: BTreeMap::new(),
+            reaches: Reaches::default(),
             is_draining: false,
         }
     }
@@ -196,6 +203,43 @@ impl LeaderBalancer {
             || assignment.is_some_and(|assignment| assignment.moving.is_some())
     }
 
+    /// Records the nodes that respond to a peer.
+    pub fn record_reach(&mut self, node: NodeId, reached: BTreeSet<NodeId>) {
+        self.reaches.record(node, reached);
+    }
+
+    /// Transfers each locally led partition to a voter that reaches more nodes, if there is one.
+    pub(super) fn avoid_broken_links<M: StateMachine>(
+        &mut self,
+        partitions: &mut PartitionSet<M>,
+        liveness: &Liveness,
+        now: Now,
+    ) {
+        self.reaches.compare(self.node, liveness, now.mono);
+        let better = self.reaches.better(now.mono);
+        if better.is_empty() || !enabled(Rule::LeadersAvoidBrokenLinks) {
+            return;
+        }
+        for id in partitions.ids() {
+            let partition = partitions.listed(id);
+            let may_move = !partition.has_diverged();
+            let Some(pipeline) = partition.pipeline_mut().filter(|_| may_move) else { continue };
+            // A transfer blocks writes until its target has caught up.
+            let fits = |one: &Progress| {
+                better.contains(&one.id.node())
+                    && one.is_active
+                    && one.matched.saturating_add(FAILBACK_LAG_MAX) >= pipeline.group().last_index()
+                    && liveness.announcements.is_current(id, one.id)
+            };
+            if !pipeline.group().is_transferring()
+                && let Some(successor) = transferee(pipeline.group(), fits)
+                && pipeline.transfer(successor.id)
+            {
+                partitions.mark_dirty(id);
+            }
+        }
+    }
+
     /// Transfers leadership back to the preferred leaders, one partition at a time.
     pub(super) fn transfer_to_preferred<M: StateMachine>(
         &mut self,
@@ -251,8 +295,9 @@ impl LeaderBalancer {
         failback.observe_leader(group, !liveness.is_unavailable(preferred), mono);
 
         let linked = self.linked.get(&preferred);
-        let steady =
-            linked.is_some_and(|(_, since)| since.saturating_add(FAILBACK_AFTER_MS) <= mono);
+        let steady = linked
+            .is_some_and(|(_, since)| since.saturating_add(FAILBACK_AFTER_MS) <= mono)
+            && !self.reaches.is_worse(preferred);
         let is_preferred = |one: &Progress| {
             one.id.node() == preferred && liveness.announcements.is_current(id, one.id)
         };

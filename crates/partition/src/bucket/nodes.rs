@@ -8,6 +8,7 @@ use quorate_base::rules::{Rule, enabled};
 use quorate_batch::machine::StateMachine;
 use quorate_cluster::link::suspected_silence_ms;
 use quorate_consensus::Group;
+use std::collections::BTreeSet;
 
 impl<M: StateMachine> Bucket<M> {
     /// Adds a replica to this Bucket.
@@ -69,6 +70,11 @@ impl<M: StateMachine> Bucket<M> {
     /// Makes `node` a partition's preferred leader. See [`super::LeaderBalancer::prefer`].
     pub fn prefer(&mut self, id: PartitionId, node: NodeId) -> bool {
         self.leaders.prefer(&mut self.partitions, &self.liveness, id, node)
+    }
+
+    /// Returns the nodes that respond to this node, `own`, including itself.
+    pub fn reach(&self, own: NodeId) -> BTreeSet<NodeId> {
+        self.liveness.available().chain([own]).collect()
     }
 
     /// Switches to a later incarnation of this node. Call this only before the node has served

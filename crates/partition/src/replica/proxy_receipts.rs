@@ -111,10 +111,8 @@ impl SessionList {
     fn trim(&mut self, timestamp: Millis, bytes_max: usize) {
         let mut expired = 0;
         while self.bytes > bytes_max || expired < EXPIRED_MAX && self.has_expired(timestamp) {
-            let oldest = self.by_expiry.pop_first();
-            let Some(entry) = oldest.and_then(|(_, nonce)| self.entries.remove(&nonce)) else {
-                unreachable!("each entry is in the index")
-            };
+            let Some((_, oldest)) = self.by_expiry.pop_first() else { break };
+            let entry = self.entries.remove(&oldest).unwrap_or_default();
             self.bytes -= ENTRY_BYTES + entry.receipts.len();
             self.watermark = self.watermark.max(entry.mark);
             expired += 1;

@@ -6,6 +6,7 @@ mod quiescence;
 use super::*;
 use crate::Partition;
 use crate::bucket::failback::{BACKOFF_MS_MIN, STABLE_MS};
+use crate::bucket::reach::OUTREACHED_MS;
 use crate::bucket::{Bucket, Outbox};
 use crate::clock::HybridClock;
 use crate::local::LocalReplica;
@@ -468,4 +469,22 @@ fn restarted_follower_does_not_start_its_clock_from_an_earlier_term() {
     transfer(&mut cluster, restarted);
     let now = cluster.now();
     assert_eq!(local(&mut cluster).timestamp(now), now.wall);
+}
+
+#[test]
+fn only_a_lasting_difference_in_reach_moves_the_leaders() {
+    let mut cluster = Cluster::formed();
+    let report = |cluster: &mut Cluster, reached: &[u16]| {
+        let leaders = &mut cluster.buckets.get_mut(&NodeId(1)).unwrap().leaders;
+        leaders.record_reach(NodeId(3), reached.iter().copied().map(NodeId).collect());
+    };
+    report(&mut cluster, &[1, 2, 3, 4]);
+    cluster.run(OUTREACHED_MS - 200);
+    // Node 3 reaches more nodes, but not all of node 1's.
+    report(&mut cluster, &[1, 3, 4, 5]);
+    cluster.run(2 * OUTREACHED_MS);
+    assert_eq!(cluster.led(), [2, 2, 2]);
+    report(&mut cluster, &[1, 2, 3, 4]);
+    cluster.run(OUTREACHED_MS + 200);
+    assert_eq!(cluster.led(), [0, 2, 4]);
 }
