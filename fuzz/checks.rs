@@ -27,6 +27,10 @@ use quorate_commands::{Redis, spec};
 use quorate_partition::record::{Entry, Section};
 use quorate_partition::replica::{ApplyResults, Mutation, Replica};
 use quorate_partition::snapshot::Restorer;
+use quorate_proxy::directory::NodeDirectory;
+use quorate_proxy::protocol::{DoubtfulWindow, WindowId};
+use quorate_proxy::recovery::resolve;
+use quorate_proxy::relay::{Relay, RelayCounts};
 use quorate_resp::{Limits, ReplyReader, RequestParser, Value};
 use quorate_store::image::{IMAGE_BLOCK_BYTES, IMAGE_PREFIX_BYTES, ImageReader};
 use quorate_store::packed::intset::{self, IntSet};
@@ -98,6 +102,23 @@ pub fn requests(data: &[u8]) {
     // differ. The preceding requests must be identical.
     assert_eq!(whole.0, cut.0);
     assert_eq!(whole.1.is_some(), cut.1.is_some());
+}
+
+/// Passes a node's output to a proxy's client that has sent a transaction, and reads it as a list of
+/// receipts too. A proxy may be given the address of any server.
+pub fn proxy(data: &[u8]) {
+    let (mut relay, mut counts) = (Relay::new("client".into(), 7), RelayCounts::default());
+    let mut directory = NodeDirectory::new(vec![("node".into(), 1)], 10_000, 0);
+    relay.on_client_input(b"MULTI\r\nINCR n\r\nEXEC\r\nPUBLISH news x\r\nGET n\r\n", 0);
+    for (now, piece) in (0..).step_by(20).zip(reads(data)) {
+        relay.advance(&mut directory, &mut counts, now);
+        relay.on_node_input(piece, &mut directory, &mut counts, now);
+    }
+    assert!(counts.requests <= 5, "a request is answered once");
+    let id = WindowId { first: 1, end: 9, ..WindowId::default() };
+    let window = DoubtfulWindow { id, changes_table: false, is_blocking: false };
+    let outcome = resolve(&window, &[data.to_vec().into()], TableIndex::all().collect());
+    assert!(outcome.answers.keys().all(|number| (1..9).contains(number)));
 }
 
 /// Checks that RESP reply boundaries are identical whether the input arrives whole or in pieces.

@@ -12,14 +12,21 @@ mod checks;
 use checks::{HASHER, HEADER_BYTES, MemoryDisk, PARTITION};
 use quorate::net::frame;
 use quorate_archive::manifest::{Base, Catalog, Chain, Manifest, Mark};
-use quorate_base::ids::{Age, Incarnation, Millis, NodeId, PartitionId, TableIndex, TxnId};
+use quorate_base::ids::{
+    Age, ClusterId, Incarnation, Millis, NodeId, PartitionId, TableIndex, TxnId,
+};
 use quorate_base::slots::SlotRange;
 use quorate_batch::receipt::{ReceiptRelease, RequestId, receipt_of};
+use quorate_batch::tag::{PartReceipt, ProxyReceipt, encode};
 use quorate_batch::{Batch, OpHead, Replies};
 use quorate_commands::{Redis, spec};
 use quorate_partition::record::{EntryWriter, OutcomeMarker};
 use quorate_partition::replica::{ApplyResults, Replica};
 use quorate_partition::tail::{LogEnd, LogPosition, LogRun};
+use quorate_proxy::protocol::{
+    FrameKind, Membership, OpenQueue, ProxyStatus, ToProxy, WindowKind, WindowProgress,
+};
+use quorate_proxy::recovery::MergeRule;
 use quorate_store::packed::intset::IntSetMut;
 use quorate_store::packed::{Element, PackedMut};
 use quorate_store::tables::Access;
@@ -70,6 +77,11 @@ fn archives_corpus_passes() {
 #[test]
 fn replies_corpus_passes() {
     run("replies", checks::replies);
+}
+
+#[test]
+fn proxy_corpus_passes() {
+    run("proxy", checks::proxy);
 }
 
 #[test]
@@ -134,6 +146,52 @@ fn batch(commands: &str) -> Batch {
         batch.push(head, words[1..].iter().copied());
     }
     batch
+}
+
+/// Encodes the output of a node that fails inside a transaction, and of the node that continues.
+fn proxied_failover() -> Vec<u8> {
+    let membership =
+        Membership { cluster: ClusterId(9), node: 1, leader: Some(1), nodes: Vec::new() };
+    let status =
+        ProxyStatus { is_serving: true, membership: Some(membership), ..ProxyStatus::default() };
+    let progress = |kind, next, queue| {
+        ToProxy::Progress(WindowProgress { kind, next, queue, ..WindowProgress::default() })
+    };
+    let (status, queue) = (ToProxy::Status(Box::new(status)), Some(OpenQueue::Since(1)));
+    let messages = [
+        status.clone(),
+        progress(WindowKind::Setup, 0, None),
+        progress(WindowKind::Requests, 3, queue),
+        ToProxy::Failed,
+        status,
+        progress(WindowKind::Setup, 0, None),
+        ToProxy::Recovered { outcome: Box::default(), is_complete: true, floor: 4 },
+        progress(WindowKind::Requeue, 3, queue),
+        progress(WindowKind::Requests, 4, None),
+    ];
+    let mut output = Vec::new();
+    for message in messages.iter().map(encode) {
+        // The relay advances only between two reads, so each message must begin in a new one.
+        for (kind, content) in
+            [(FrameKind::Control, &message[..]), (FrameKind::Messages, &[b'+'; 64])]
+        {
+            kind.put_header(content.len(), &mut output);
+            output.extend_from_slice(content);
+        }
+    }
+    output
+}
+
+/// Encodes a proxy's receipts of a command, and of a transaction's only part.
+fn proxy_receipts() -> Vec<u8> {
+    let (mut list, mut replies) = (Vec::new(), Replies::default());
+    replies.push(b":1\r\n");
+    let layout = encode(&MergeRule::Queue(vec![(Err(b"ERR".to_vec().into()), false)])).into();
+    let part =
+        PartReceipt { txn: Some(txn(1)), index: 0, count: 1, layout, replies: Some(replies) };
+    ProxyReceipt::Answer(b"+OK\r\n").put(1, &mut list);
+    ProxyReceipt::Part(part).put(2, &mut list);
+    list
 }
 
 /// Encodes a log entry that runs `commands`.
@@ -337,6 +395,8 @@ fn samples() -> Vec<Sample> {
     let twice = |stream: Vec<u8>| [&stream[..], &stream[5..]].concat();
     vec![
         ("archives", "segment", archived_segment()),
+        ("proxy", "failover", proxied_failover()),
+        ("proxy", "receipts", proxy_receipts()),
         ("frames", "woken", frames(&[wake_packet()])),
         (
             "frames",

@@ -10,7 +10,7 @@ import threading
 import pytest
 import redis
 from browser import DESKTOP, IS_INSTALLED, PHONE, Browser
-from nodes import PARTITIONS, running
+from nodes import LOOPBACK, PARTITIONS, running
 from protected import ADMIN, PASSWORD, SECRET
 from selenium.webdriver.common.keys import Keys
 
@@ -135,6 +135,7 @@ def test_operator_follows_a_node_failure():
             check_load_is_charted(page)
             check_refreshes_do_not_disturb(page)
             check_hot_key_can_be_copied(page)
+            check_proxy_is_listed(page, cluster)
             check_killed_node_is_shown(page, cluster)
 
             cluster.start(3)
@@ -185,6 +186,14 @@ def check_hot_key_can_be_copied(page):
     page.wait_for_refreshes()
     page.wait_for_refreshes()
     assert page.run("return getSelection().toString()") == selected
+
+
+def check_proxy_is_listed(page, cluster):
+    with cluster.proxy() as port, redis.Redis(LOOPBACK, port) as client:
+        assert client.ping()
+        page.open("workload")
+        page.wait("each node lists the proxy", lambda: len(page.texts("[aria-label=Proxies] tbody tr")) == 3)
+        page.check_layout("proxies")
 
 
 def check_killed_node_is_shown(page, cluster):
