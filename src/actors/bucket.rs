@@ -733,6 +733,8 @@ impl Handler<HandOver> for Bucket {
     type Result = usize;
 
     fn handle(&mut self, _: HandOver, _: &mut Context<Self>) -> usize {
-        self.core.hand_over()
+        let left = self.core.hand_over();
+        self.report_reach();
+        left
     }
 }

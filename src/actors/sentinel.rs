@@ -166,8 +166,11 @@ impl Sentinel {
     fn start_withdrawal_timer(&mut self, ctx: &mut Context<Self>) {
         self.withdrawal = Some(ctx.run_later(REDIAL_MAX + self.isolated_max, |sentinel, ctx| {
             log::warn!(target: "node", "a peer reaches more nodes: sending Sentinel clients away");
-            sentinel.withdrawal = None;
-            sentinel.observe(AvailabilityEvent::StayedOutranked, ctx);
+            sentinel.withdrawal =
+                Some(ctx.run_later(pause_writes(&sentinel.buckets), |sentinel, ctx| {
+                    sentinel.withdrawal = None;
+                    sentinel.observe(AvailabilityEvent::StayedOutranked, ctx);
+                }));
         }));
     }
 

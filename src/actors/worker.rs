@@ -255,7 +255,7 @@ impl WorkerState {
     /// Returns whether every write to a table is logged, so that it can have a receipt.
     pub fn has_receipts(&self, table: TableIndex) -> bool {
         let first = self.setup.slot_map.stored(table).first();
-        self.router.map().schema.class_of(first).is_some_and(|class| class.uses_raft())
+        self.router.map().schema.class_of(first).is_some_and(|class| class.has_receipts())
     }
 
     /// Returns whether a partition's storage class has a log.

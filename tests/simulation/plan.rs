@@ -193,7 +193,8 @@ impl Plan {
         let classes = parse(&self.yaml).classes();
         let is_fixed = !self.membership.is_resized && !self.workloads.contains(&Workload::Tables);
         let fewest = classes.iter().map(|class| usize::from(class.replicas)).min()?;
-        (is_fixed && classes.iter().all(|class| class.uses_raft())).then_some((fewest - 1) / 2)
+        (is_fixed && classes.iter().all(|class| class.of_keys().uses_raft()))
+            .then_some((fewest - 1) / 2)
     }
 
     /// Returns whether the operator may choose any number of replicas, including one.

@@ -151,11 +151,15 @@ impl Setup {
     /// connections. The network can delay a request in the same way, so leases, locks and the commit
     /// protocol must be correct without that protection.
     pub fn ignoring_absences(self) -> Setup {
-        let omitted = &[
+        self.without(&[
             Rule::StalledNodesAwaitTheirPeers,
             Rule::AbsencesCloseConnections,
             Rule::CutOffNodesRefuseWaitingRequests,
-        ];
+        ])
+    }
+
+    /// Switches off rules that would hide the fault that the scenario looks for.
+    pub fn without(self, omitted: &'static [Rule]) -> Setup {
         Setup { omitted, ..self }
     }
 

@@ -1,6 +1,7 @@
 //! Storage classes: the consistency and durability guarantees of tables.
 
 use crate::error::Declined;
+use crate::rules::{Rule, enabled};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
@@ -182,6 +183,12 @@ impl Class {
     /// change.
     pub fn uses_raft(self) -> bool {
         !self.is_eventual() && self.is_logged()
+    }
+
+    /// Returns whether every write is logged, and can have a receipt. A table with `failover` uses Raft
+    /// only to elect its leader.
+    pub fn has_receipts(self) -> bool {
+        self.of_keys().uses_raft() || !enabled(Rule::OnlyLoggedTablesHaveReceipts)
     }
 
     /// Returns whether the class's partitions split and merge, as those of strong, durable tables

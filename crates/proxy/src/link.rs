@@ -45,8 +45,8 @@ pub struct ProxyLink {
     reported: u64,
     /// The requests of the window that were answered without running.
     replayed: BTreeSet<u64>,
-    /// The number of the window's requests that have passed the node's checks, such as the ACL.
-    accepted: u64,
+    /// The number of the first request that has not passed the node's checks, such as the ACL.
+    unchecked: u64,
     /// The reason why the connection must end, if there is one.
     failure: Option<ToProxy>,
     /// The number of the request that began the open transaction.
@@ -92,7 +92,7 @@ impl ProxyLink {
         (self.next, self.reported) = (window.id.first, window.id.first);
         self.is_changed |= window.kind == WindowKind::Setup;
         self.replayed.clear();
-        self.accepted = 0;
+        self.unchecked = window.id.first;
         self.window = window;
     }
 
@@ -104,7 +104,7 @@ impl ProxyLink {
 
     /// Makes the connection end, so that the proxy sends the remaining requests again.
     pub fn give_back(&mut self) {
-        self.fail(if self.is_reported() { ToProxy::Returned } else { ToProxy::Failed });
+        self.fail(if self.is_reported() { ToProxy::Expired } else { ToProxy::Failed });
     }
 
     /// Returns the memory of the recovered answers in bytes.
@@ -138,7 +138,7 @@ impl ProxyLink {
         is_queued: bool,
     ) -> Option<&[u8]> {
         let number = self.next.saturating_add(gathered as u64);
-        self.accepted += 1;
+        self.unchecked = self.unchecked.saturating_add((self.unchecked == number).into());
         self.is_changed |= spec.data().is_none() && spec.callee().is_none();
         let is_multi = matches!(spec.run, Run::Control(Control::Multi));
         if is_multi && !is_queued {
@@ -167,9 +167,15 @@ impl ProxyLink {
     }
 
     /// Returns the answer of the next request, an `EXEC` of `queue`, if its atomic part must not run.
-    pub fn replay_exec(&mut self, queue: &Queue, mut table: TableIndex) -> Option<&[u8]> {
-        let (mut tables, mut writes) = (TableSet::default(), false);
+    pub fn replay_exec(
+        &mut self,
+        queue: &Queue,
+        mut table: TableIndex,
+        is_watching: bool,
+    ) -> Option<&[u8]> {
+        let (mut tables, mut writes, mut has_steps) = (TableSet::default(), false, false);
         for (spec, argv) in queue.commands().filter(|_| self.is_in_doubt(self.next)) {
+            has_steps |= unreceipted(CommandEffect::of(spec)).is_some();
             if spec.has(SELECTS_TABLE) {
                 table = table_index(argv.get(1)).unwrap_or(table);
             }
@@ -185,6 +191,8 @@ impl ProxyLink {
         if !writes && self.is_in_doubt(self.next) {
             // No receipt shows whether the commands after the commit have run.
             self.replayed.insert(self.next);
+            // A nil reply would make the client repeat them.
+            return (has_steps && is_watching).then_some(IN_DOUBT);
         }
         writes.then(|| self.replay(self.next, CommandEffect::Write, tables))?
     }
@@ -201,8 +209,7 @@ impl ProxyLink {
 
     fn replay(&mut self, number: u64, effect: CommandEffect, tables: TableSet) -> Option<&[u8]> {
         let recovered = self.window.recovered.as_ref()?;
-        let follows_rejection = self.window.id.first.saturating_add(self.accepted) <= number
-            && enabled(Rule::RejectionsRespectDoubt);
+        let follows_rejection = self.unchecked <= number && enabled(Rule::RejectionsRespectDoubt);
         let answer = match recovered.answers.get(&number) {
             _ if effect != CommandEffect::Write => unreceipted(effect)?,
             Some(answer) => answer,
@@ -249,7 +256,8 @@ impl ProxyLink {
         match outcome.answers.contains_key(&number) {
             _ if !enabled(Rule::RejectionsRespectDoubt) => None,
             true => Some(APPLIED),
-            false => (is_transient(error) || !outcome.is_proved()).then_some(IN_DOUBT),
+            false => (is_transient(error) || number >= self.unchecked && !outcome.is_proved())
+                .then_some(IN_DOUBT),
         }
     }
 

@@ -88,8 +88,8 @@ pub struct WindowHeader {
     pub is_final: bool,
     /// Whether the client has watched keys through an earlier connection.
     pub has_lost_watch: bool,
-    /// The node's monotonic time from which it must start none of the requests. Only a window with
-    /// requests that cannot be fenced has such a lease.
+    /// The node's monotonic time from which it must start none of the requests. A window that only
+    /// reads has no such lease.
     pub lease_end: Option<u64>,
     /// The time in ms that a blocking command has waited on earlier connections.
     pub waited_ms: u64,
@@ -181,6 +181,8 @@ pub enum ToProxy {
     Failed,
     /// No request has started since the last progress, and none will.
     Returned,
+    /// Like `Returned`, because the window's lease has ended.
+    Expired,
     /// The client must be disconnected, for example after `QUIT` or `CLIENT KILL`.
     Ended,
 }
@@ -196,8 +198,8 @@ pub struct ProxyStatus {
     pub time: Millis,
     /// The node's monotonic clock in ms.
     pub mono: u64,
-    /// Whether any table is eventual. Its writes cannot be fenced.
-    pub has_eventual_tables: bool,
+    /// Whether any table has no receipts, so that the outcome of its writes cannot be proved.
+    pub lacks_receipts: bool,
     /// Whether the window is a blocked command, whose next attempt will have `time` as its stamp.
     pub is_waiting: bool,
     /// A number that changes when a table moves to partitions that lack its receipts.

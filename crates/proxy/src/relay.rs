@@ -11,8 +11,9 @@
 //!
 //! The caller moves bytes between the sockets and a [`Relay`], and then calls [`Relay::advance`].
 //!
-//! Messages, administrative commands and the writes of eventual tables cannot be fenced. Their window has
-//! a *lease* instead: the node starts them only before its end, and the client continues only after it.
+//! Some requests cannot be fenced, such as `PUBLISH`, and a fence can fail. A window therefore also has a
+//! *lease*: the node starts its requests only before the lease ends. Unless a fence has succeeded, the
+//! client continues only after that.
 //!
 //! A client waits for the directory's `wait_ms`. Its next window is then *final*: the node returns its
 //! errors instead of failing the window. If no node can be reached even for that, the relay itself
@@ -58,8 +59,11 @@ const STAY_MS: u64 = 2_000;
 /// The time in ms within which the proxy reads a closed connection's last bytes, once its client does.
 const BACKLOG_MS: u64 = 5_000;
 
-/// The age in ms of a node's status above which it is renewed before a lease is derived from it.
-const STATUS_AGE_MAX_MS: u64 = 2_000;
+/// The length in ms of the lease of a window that can be fenced. It matters only if the fence fails.
+const LONG_LEASE_MS: u64 = 5_000;
+
+/// The most times that a timeout doubles.
+const DOUBLINGS_MAX: u32 = 5;
 
 const UNREACHABLE: &[u8] =
     b"-CLUSTERDOWN the proxy reaches no node: the command was not executed\r\n";
@@ -377,7 +381,7 @@ impl Relay {
     /// Returns the time in ms for which a node may be silent, and the length of a lease. The request
     /// itself may be stalling its nodes, so each attempt gets longer than the last.
     fn timeout_ms(&self) -> u64 {
-        SILENCE_MS << self.timeouts.min(5)
+        SILENCE_MS << self.timeouts.min(DOUBLINGS_MAX)
     }
 
     /// Applies the timeouts, and ends a client whose input has ended.
@@ -415,7 +419,12 @@ impl Relay {
         let is_late =
             self.failing.is_some_and(|(since, _)| now >= since + directory.wait_ms + FINAL_MS);
         let is_hopeless = directory.has_given_up(now) && self.choose(directory, now).is_none();
-        if self.stage == RelayStage::Detached && self.needs_node() && (is_late || is_hopeless) {
+        let is_leased = self.sent.and_then(|sent| sent.lease_end).is_some_and(|end| now < end);
+        if self.stage == RelayStage::Detached
+            && self.needs_node()
+            && (is_late || is_hopeless)
+            && !is_leased
+        {
             self.abandon(UNREACHABLE, counts);
         }
     }
@@ -579,13 +588,16 @@ impl Relay {
 
     fn send_window(&mut self, is_final: bool, now: u64) {
         let (mut plan, age) = (self.requests.plan(self.next), now - self.status_at);
-        let is_leased = !self.state.is_bound
-            && (plan.has_other_effect || plan.writes && self.status.has_eventual_tables);
-        if is_leased && age > STATUS_AGE_MAX_MS {
-            // The node answers an empty window with its status.
+        let mut lease = match plan.has_other_effect || self.status.lacks_receipts {
+            _ if self.state.is_bound || !plan.writes && !plan.has_other_effect => None,
+            true => Some(self.timeout_ms()),
+            false => Some(self.timeout_ms().max(LONG_LEASE_MS)),
+        };
+        // The allowance for drift would use up too much of the lease. The node answers an empty window
+        // with a new status.
+        if lease.take_if(|ms| age > 2 * *ms).is_some() {
             plan = WindowPlan { end: self.next, ..WindowPlan::default() };
         }
-        let lease = (is_leased && plan.end > self.next).then(|| self.timeout_ms());
         let stamp = Millis(self.status.time.0.saturating_add(age));
         if self.epoch == 0 {
             self.epoch = stamp.0.max(1);
@@ -671,12 +683,14 @@ impl Relay {
                 self.flush();
                 (self.sent, self.stage) = (None, RelayStage::Closed);
             }
-            (ToProxy::Returned, stage) => {
+            (message @ (ToProxy::Returned | ToProxy::Expired), stage) => {
+                let is_expired = message == ToProxy::Expired;
                 let sent = self.sent.take_if(|_| stage == RelayStage::Running);
-                // The lease may have been too short for a large request.
-                let is_late = |end| now + SILENCE_MS / 2 >= end;
-                self.timeouts +=
-                    u32::from(sent.and_then(|sent| sent.lease_end).is_some_and(is_late));
+                // A lease that was too short for a slow request is no failure of the node.
+                if is_expired && sent.is_some() && self.timeouts < DOUBLINGS_MAX {
+                    self.timeouts += 1;
+                    return self.detach();
+                }
                 self.fail_over(counts, now);
             }
             (ToProxy::Failed, RelayStage::Running) => {
@@ -702,6 +716,7 @@ impl Relay {
             // Without this, the window of a client that blocks for minutes would be too old for a proof.
             sent.id.stamp = sent.id.stamp.max(status.time);
             self.failing.take_if(|_| status.is_serving);
+            self.timeouts = 0;
         }
         let is_useless =
             status.is_cut_off && self.stage != RelayStage::Idle && !self.state.is_bound;
@@ -732,13 +747,14 @@ impl Relay {
         }
         sent.id.first = next;
         if next == sent.id.end {
-            (self.sent, self.stage, self.timeouts) = (None, RelayStage::Idle, 0);
+            (self.sent, self.stage) = (None, RelayStage::Idle);
         }
         self.flush();
         if next == self.next {
             return;
         }
         counts.requests += next - self.next;
+        self.timeouts = 0;
         (self.next, self.failing, self.first_sent_at, self.has_lost_watch) =
             (next, None, None, false);
         self.recovered.take_if(|recovered| recovered.end <= next);

@@ -217,8 +217,8 @@ pub enum Packet {
     /// The milliseconds for which `CLIENT PAUSE` still holds the sender's clients, or 0 after a
     /// pause. Sent after every change, and on each new link during a pause.
     Paused(u64),
-    /// The nodes that respond to the sender, including itself. Sent after every change, and on each
-    /// new link.
+    /// The nodes that respond to the sender, including itself, or none if it wants no leaderships.
+    /// Sent after every change, and on each new link.
     Reaches(BTreeSet<NodeId>),
     /// A `CLUSTER TRANSFER` on the sender has made this node the partition's preferred leader.
     Preferred(PartitionId, NodeId),

@@ -50,6 +50,7 @@ pub fn configure_core(
     let is_leader_only = |id: &PartitionId| config.class_of(*id).mode == TableMode::LeaderOnly;
     core.partitions.set_leader_only(map.placement.partitions().filter(is_leader_only));
     core.succession.set_map(map, own);
+    core.leaders.is_drained = map.members.get(&own).is_some_and(|member| member.is_drained());
     core.eventual.set_partitions(map.schema.virtual_partitions());
     let quorum = |table: &Table| Quorum { read: table.read, write: table.write };
     core.eventual.set_quorums(std::array::from_fn(|index| quorum(&config.tables()[index])));
@@ -67,8 +68,12 @@ impl Handler<SetMap> for Bucket {
             log.set_map(&map);
         }
         self.core.set_placement(placement);
+        let was_drained = self.core.leaders.is_drained;
         configure_core(&mut self.core, own, &map, &config);
         worker.set_map(&map);
+        if self.core.leaders.is_drained != was_drained {
+            self.report_reach();
+        }
         for node in &map.removed {
             if self.core.node_removed(*node, now, &mut self.out) {
                 worker.on_node_down(*node, true, true);

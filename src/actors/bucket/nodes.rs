@@ -12,7 +12,7 @@ use quorate_wire::Packet;
 impl Bucket {
     /// Reports the nodes that respond to this one. All threads see the same nodes, so only the first
     /// one does so.
-    fn report_reach(&self) {
+    pub(super) fn report_reach(&self) {
         if let Some(worker) = self.worker.as_ref().filter(|worker| worker.routes.is_own(0)) {
             worker.router.broadcast(&Packet::Reaches(self.core.reach(worker.router.node)));
         }

@@ -10,7 +10,6 @@ use crate::actors::router::Router;
 use actix::{Context, Handler, Message};
 use futures::future::join_all;
 use quorate_base::ids::{NodeId, PartitionId};
-use quorate_base::rules::{Rule, enabled};
 use quorate_batch::receipt::{DoubtfulBatch, RequestId, RequestOrigin};
 use quorate_batch::retry::{RetryBudget, WaitLimits};
 use quorate_batch::{Batch, OpResult, Replies};
@@ -108,8 +107,7 @@ impl Handler<Recovered> for Peer {
 /// one only while it moves, so an earlier write would have no receipt.
 fn has_receipts(router: &Router, id: PartitionId) -> bool {
     let schema = &router.map().schema;
-    schema.class_of(id).is_some_and(|class| class.uses_raft()) && !schema.is_deleted(id)
-        || !enabled(Rule::OnlyLoggedTablesHaveReceipts)
+    schema.class_of(id).is_some_and(|class| class.has_receipts()) && !schema.is_deleted(id)
 }
 
 /// Returns a leader's reply to the query for a request's receipt. The reply is empty if the partition

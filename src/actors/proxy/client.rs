@@ -57,8 +57,6 @@ pub(super) async fn serve(socket: TcpStream, address: SocketAddr, proxy: &Proxy)
     let mut task = ClientTask::new(proxy, relay, Some(client));
     let served = poll_fn(|context| task.poll(context)).await;
     task.upstream = Upstream::None;
-    // A closing task cannot be a victim, and `LAST_REPLIES` bounds its life.
-    proxy.memory.borrow_mut().set(&mut task.charge, 0, Waker::noop());
     let mut orphan = task.relay.orphan().map(|relay| ClientTask::new(proxy, relay, None));
     let fence =
         poll_fn(|context| orphan.as_mut().map_or(Poll::Ready(Ok(())), |own| own.poll(context)));
@@ -200,9 +198,18 @@ impl<'a> ClientTask<'a> {
     /// Writes the last replies, and waits for the client to close. Closing with unread input would
     /// reset the connection, and the client could lose the replies.
     async fn linger(&mut self) -> io::Result<()> {
-        let Some(Downstream { reader, writer, written }) = &mut self.client else { return Ok(()) };
-        let write = poll_fn(|context| written.poll(writer, &mut self.relay.to_client, context));
+        let write = poll_fn(|context| {
+            self.charge(context);
+            let Some(Downstream { writer, written, .. }) = &mut self.client else {
+                return Poll::Ready(Ok(()));
+            };
+            written.poll(writer, &mut self.relay.to_client, context)
+        });
         timeout(LAST_REPLIES, write).await??;
+        // The task no longer checks whether it is a victim, so it must hold no buffers.
+        self.relay = Relay::new(String::new(), 0);
+        self.proxy.memory.borrow_mut().set(&mut self.charge, 0, Waker::noop());
+        let Some(Downstream { reader, writer, .. }) = &mut self.client else { return Ok(()) };
         writer.close();
         let mut discard = |context: &mut Context<'_>| {
             poll_read(reader, &mut self.proxy.scratch.borrow_mut(), context).map_ok(<[u8]>::len)

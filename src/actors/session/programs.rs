@@ -255,8 +255,10 @@ impl Session {
         };
         self.begin_alone(budget);
         let Session { state, worker, executor, .. } = self;
+        let (table, is_watching) =
+            (state.client.table, state.watching.is_lost || !state.watching.is_empty());
         let replayed =
-            state.proxied.as_mut().and_then(|own| own.link.replay_exec(&queue, state.client.table));
+            state.proxied.as_mut().and_then(|own| own.link.replay_exec(&queue, table, is_watching));
         if replayed.is_some() || state.watching.is_lost {
             let mut answer = replayed.unwrap_or_default().to_vec();
             if state.watching.is_lost && (answer.is_empty() || answer.starts_with(b"-TRYAGAIN")) {

@@ -184,7 +184,7 @@ fn status(worker: &WorkerState, entry: &ClientEntry, pulse: &Pulse, needs_nodes:
         is_cut_off,
         time,
         mono,
-        has_eventual_tables: TableIndex::all().any(|one| worker.setup.slot_map.is_eventual(one)),
+        lacks_receipts: !TableIndex::all().all(|table| worker.has_receipts(table)),
         is_waiting,
         layout: worker.layout.get(),
         membership: membership.filter(|own| own.cluster.0 != 0),

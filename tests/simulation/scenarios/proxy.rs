@@ -207,7 +207,8 @@ fn node_that_is_starting_does_not_reject_a_write_that_may_have_run() {
     setup().detects(Rule::RejectionsRespectDoubt).run(|cluster| {
         let mut client = begin(cluster);
         send_unanswered(cluster, &mut client, &["INCR n", "MULTI", "INCR n", "EXEC"]);
-        cluster.kill_all(&[1, 2, 3]);
+        cluster.kill_all(&[1, 3]);
+        cluster.lose_disk(2);
         cluster.launch(2);
         let replies = [(); 4].map(|()| client.reply());
         assert!([0, 3].iter().all(|at| replies[*at].starts_with("-UNKNOWN")), "{replies:?}");
@@ -398,6 +399,60 @@ fn request_that_cannot_be_fenced_never_starts_after_its_reply() {
     }
 }
 
+/// The proxy reaches no node, so it cannot fence the write.
+#[test]
+fn write_never_starts_after_the_proxy_has_disconnected_its_client() {
+    setup().detects(Rule::WindowsHaveLeases).run(|cluster| {
+        let mut client = begin(cluster);
+        (1..=3).for_each(|id| cluster.hold_requests(id));
+        assert!(client.call("SET n stale").starts_with("-UNKNOWN"));
+        cluster.pause_proxy(|| {
+            cluster.heal();
+            cluster.advance(seconds(1));
+            assert_eq!(cluster.call(2, "GET n"), "nil");
+        });
+    });
+}
+
+/// Its leader survives, and has kept the write without logging it.
+#[test]
+fn write_to_a_cache_with_failover_is_not_repeated() {
+    let table = "tables: [{ index: 1, replicas: 1, durability: none, failover: true }]";
+    setup().with(table).detects(Rule::OnlyLoggedTablesHaveReceipts).run(|cluster| {
+        let mut client = begin(cluster);
+        assert_eq!(client.call("SELECT 1"), "OK");
+        cluster.advance(seconds(2));
+        client.call("PING");
+        cluster.lose_proxied_replies(node_of(&mut client));
+        assert!(client.call("INCR n").starts_with("-UNKNOWN"));
+        assert_eq!(client.call("GET n"), "\"1\"");
+    });
+}
+
+#[test]
+fn watched_transaction_that_only_publishes_is_not_reported_as_aborted() {
+    setup().run(|cluster| {
+        let mut client = begin(cluster);
+        assert_eq!(client.call("WATCH n"), "OK");
+        send_unanswered(cluster, &mut client, &["MULTI", "PUBLISH news x", "EXEC"]);
+        cluster.kill(1);
+        assert!(replies(&mut client, 3).starts_with("OK QUEUED -UNKNOWN"));
+    });
+}
+
+#[test]
+fn unread_replies_of_a_closing_client_count_as_memory() {
+    setup().run(|cluster| {
+        let mut client = begin(cluster);
+        assert_eq!(cluster.call(1, "SETRANGE big 7999999 x"), "8000000");
+        client.send("GET big");
+        client.half_close();
+        cluster.advance(seconds(3));
+        assert!(cluster.proxy_metric("buffer_bytes") > 4_000_000);
+        assert!(client.reply().len() > 8_000_000);
+    });
+}
+
 #[test]
 fn lease_rejects_no_request_of_an_idle_or_paused_client() {
     setup().run(|cluster| {
@@ -410,6 +465,7 @@ fn lease_rejects_no_request_of_an_idle_or_paused_client() {
         assert_eq!(cluster.call(1, "CLIENT PAUSE 2000 WRITE"), "OK");
         assert_eq!(client.pipeline(&["PING", "PUBLISH news y", "INCR n"]), ["PONG", "1", "2"]);
         assert_eq!(std::iter::from_fn(|| subscriber.reply_within(ms(100))).count(), 2);
+        assert_eq!(cluster.proxy_metric("failovers_total"), 0);
     });
 }
 
@@ -453,32 +509,36 @@ fn request_of_a_client_that_has_disconnected_never_runs() {
 
 #[test]
 fn fence_holds_after_a_split() {
-    Setup::elastic().detects(Rule::ChildrenInheritFences).run(|cluster| {
-        let mut client = begin(cluster);
-        cluster.delay_proxied_requests(1);
-        assert_eq!(client.call(&format!("INCR {LOW}")), "1");
-        split(cluster);
-        assert_late_request_is_rejected(cluster, LOW);
-    });
+    Setup::elastic().without(&[Rule::WindowsHaveLeases]).detects(Rule::ChildrenInheritFences).run(
+        |cluster| {
+            let mut client = begin(cluster);
+            cluster.delay_proxied_requests(1);
+            assert_eq!(client.call(&format!("INCR {LOW}")), "1");
+            split(cluster);
+            assert_late_request_is_rejected(cluster, LOW);
+        },
+    );
 }
 
 #[test]
 fn fence_holds_after_it_has_expired_and_older_clients_continue() {
-    setup().detects(Rule::ExpiredFencesRaiseTheFloor).run(|cluster| {
-        use_small_limits();
-        let mut older = begin(cluster);
-        assert_eq!(older.call("INCR other"), "1");
-        let mut client = client_at(cluster, 1);
-        cluster.delay_proxied_requests(1);
-        assert_eq!(client.call("INCR n"), "1");
-        cluster.advance(seconds(68));
-        cluster.wait_for("the fence expires", TIMEOUT, || {
-            cluster.call(1, "INCR tick");
-            (cluster.metric(1, "receipt_bytes") == 0).then_some(())
-        });
-        assert_late_request_is_rejected(cluster, "n");
-        assert_eq!(older.call("INCR other"), "2");
-    });
+    setup().without(&[Rule::WindowsHaveLeases]).detects(Rule::ExpiredFencesRaiseTheFloor).run(
+        |cluster| {
+            use_small_limits();
+            let mut older = begin(cluster);
+            assert_eq!(older.call("INCR other"), "1");
+            let mut client = client_at(cluster, 1);
+            cluster.delay_proxied_requests(1);
+            assert_eq!(client.call("INCR n"), "1");
+            cluster.advance(seconds(68));
+            cluster.wait_for("the fence expires", TIMEOUT, || {
+                cluster.call(1, "INCR tick");
+                (cluster.metric(1, "receipt_bytes") == 0).then_some(())
+            });
+            assert_late_request_is_rejected(cluster, "n");
+            assert_eq!(older.call("INCR other"), "2");
+        },
+    );
 }
 
 #[test]

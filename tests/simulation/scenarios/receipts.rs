@@ -274,6 +274,24 @@ fn broken_link_to_the_leader_is_only_a_delay() {
     });
 }
 
+/// The drain prefers nodes 1 and 2 for some partitions, but they must not lead.
+#[test]
+fn node_is_drained_despite_a_broken_link() {
+    Setup::new().nodes(5).with("partitions: 10").class("{ replicas: 5, durability: sync }").run(
+        |cluster| {
+            let keys = cluster.keys_everywhere("key");
+            cluster.cut(1, 2);
+            cluster.advance(seconds(3));
+            let drain = r#"CLUSTER RECONFIGURE [{"drain":{"node":3,"force":true}}]"#;
+            assert!(!cluster.call(4, drain).starts_with('-'));
+            cluster.advance(seconds(8));
+            assert!(keys.iter().all(|key| matches!(cluster.leader_of(key, 4), Some(4 | 5))));
+            cluster.heal();
+            cluster.admin("undrain 3");
+        },
+    );
+}
+
 /// Node 1 has accepted the write, but cannot learn its fate. Node 2 can.
 #[test]
 fn origin_resolves_a_write_that_a_deposed_leader_reports_as_unknown() {
@@ -409,12 +427,14 @@ fn reply_above_one_mebibyte_is_unknown_and_its_write_runs_once() {
 
 #[test]
 fn write_to_a_table_without_a_log_is_not_repeated() {
-    setup().class(IN_MEMORY).detects(Rule::OnlyLoggedTablesHaveReceipts).run(|cluster| {
-        let mut client = send_unanswered(cluster, &["INCR n"]);
-        cluster.reset(1, 2);
-        assert!(client.reply().starts_with("-UNKNOWN"));
-        assert_eq!(client.call("GET n"), "\"1\"");
-    });
+    for class in [IN_MEMORY, "{ replicas: 1, durability: none, failover: true }"] {
+        setup().class(class).detects(Rule::OnlyLoggedTablesHaveReceipts).run(|cluster| {
+            let mut client = send_unanswered(cluster, &["INCR n"]);
+            cluster.reset(1, 2);
+            assert!(client.reply().starts_with("-UNKNOWN"));
+            assert_eq!(client.call("GET n"), "\"1\"");
+        });
+    }
 }
 
 /// Each node fails in turn, under writers on the two others.

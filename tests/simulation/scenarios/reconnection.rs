@@ -2,10 +2,15 @@
 
 use crate::scripted::{LinkKind, Rule, Setup, ms, seconds};
 
+/// Returns a cluster whose requests need the link, because no leader moves away from it.
+fn fixed_leaders() -> Setup {
+    Setup::new().without(&[Rule::LeadersAvoidBrokenLinks])
+}
+
 /// The other nodes still trust both ends, so no failover would help.
 #[test]
 fn stalled_data_connection_is_replaced_within_three_seconds() {
-    Setup::new().detects(Rule::StalledConnectionsAreClosed).run(|cluster| {
+    fixed_leaders().detects(Rule::StalledConnectionsAreClosed).run(|cluster| {
         let key = cluster.key_on(2, "key");
         let mut client = cluster.connect(1);
         cluster.stall(1, 2, LinkKind::Data);
@@ -17,7 +22,7 @@ fn stalled_data_connection_is_replaced_within_three_seconds() {
 
 #[test]
 fn link_returns_after_dials_have_timed_out() {
-    Setup::new().with("partitions: 3").detects(Rule::LostLinksAreRedialled).run(|cluster| {
+    fixed_leaders().with("partitions: 3").detects(Rule::LostLinksAreRedialled).run(|cluster| {
         let key = cluster.key_on(2, "key");
         cluster.cut(1, 2);
         // The link is lost after 2.8 s, and a dial times out after 2 s.

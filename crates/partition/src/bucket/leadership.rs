@@ -68,6 +68,8 @@ pub struct LeaderBalancer {
     reaches: Reaches,
     /// Whether this node is shutting down and therefore avoids leadership.
     is_draining: bool,
+    /// Whether an operator has drained this node.
+    pub is_drained: bool,
 }
 
 impl LeaderBalancer {
@@ -82,6 +84,7 @@ impl LeaderBalancer {
             failbacks: BTreeMap::new(),
             reaches: Reaches::default(),
             is_draining: false,
+            is_drained: false,
         }
     }
 
@@ -203,6 +206,10 @@ impl LeaderBalancer {
             || assignment.is_some_and(|assignment| assignment.moving.is_some())
     }
 
+    pub(super) fn is_leaving(&self) -> bool {
+        self.is_draining || self.is_drained
+    }
+
     /// Records the nodes that respond to a peer.
     pub fn record_reach(&mut self, node: NodeId, reached: BTreeSet<NodeId>) {
         self.reaches.record(node, reached);
@@ -215,7 +222,7 @@ impl LeaderBalancer {
         liveness: &Liveness,
         now: Now,
     ) {
-        self.reaches.compare(self.node, liveness, now.mono);
+        self.reaches.compare(self.node, self.is_leaving(), liveness, now.mono);
         let better = self.reaches.better(now.mono);
         if better.is_empty() || !enabled(Rule::LeadersAvoidBrokenLinks) {
             return;
@@ -233,6 +240,7 @@ impl LeaderBalancer {
             };
             if !pipeline.group().is_transferring()
                 && let Some(successor) = transferee(pipeline.group(), fits)
+                && self.reaches.attempt(id, now.mono)
                 && pipeline.transfer(successor.id)
             {
                 partitions.mark_dirty(id);

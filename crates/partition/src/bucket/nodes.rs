@@ -72,9 +72,10 @@ impl<M: StateMachine> Bucket<M> {
         self.leaders.prefer(&mut self.partitions, &self.liveness, id, node)
     }
 
-    /// Returns the nodes that respond to this node, `own`, including itself.
+    /// Returns the nodes that respond to this node, `own`, including itself. Returns none if this node
+    /// wants no leaderships.
     pub fn reach(&self, own: NodeId) -> BTreeSet<NodeId> {
-        self.liveness.available().chain([own]).collect()
+        self.liveness.available().chain([own]).filter(|_| !self.leaders.is_leaving()).collect()
     }
 
     /// Switches to a later incarnation of this node. Call this only before the node has served

@@ -5,15 +5,20 @@
 //! therefore pass their leaderships to node 3.
 //!
 //! A node's *reach* is the set of nodes that respond to it, including itself. Leadership moves only to
-//! a strictly larger set, and never back to a smaller one, so it cannot go round in a circle.
+//! a strictly larger set, and never back to a smaller one, so it cannot go round in a circle. A node that is
+//! drained or stopping reports an empty set, so that it gets no leaderships.
 
 use crate::Liveness;
-use quorate_base::ids::NodeId;
+use quorate_base::ids::{NodeId, PartitionId};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The time in ms for which a peer must reach more nodes before it takes over. The nodes notice a
 /// failure or a return at slightly different times, and that must move no leader.
 pub(super) const OUTREACHED_MS: u64 = 1_000;
+
+/// The longest time in ms between two transfers of a partition. A transfer to a slow node blocks writes,
+/// and then fails.
+const BACKOFF_MS_MAX: u64 = 60_000;
 
 /// The latest reach that each peer has reported.
 #[derive(Debug, Default)]
@@ -24,6 +29,8 @@ pub(super) struct Reaches {
     larger_since: BTreeMap<NodeId, u64>,
     /// The peers with a smaller reach.
     smaller: BTreeSet<NodeId>,
+    /// For each partition, the time of its next transfer, and the delay after that one.
+    attempts: BTreeMap<PartitionId, (u64, u64)>,
 }
 
 impl Reaches {
@@ -32,17 +39,39 @@ impl Reaches {
     }
 
     /// Compares the responsive peers with this node, `own`.
-    pub(super) fn compare(&mut self, own: NodeId, liveness: &Liveness, mono: u64) {
+    ///
+    /// A node that `is_leaving` cannot return a partition to a preferred leader with a smaller reach. If
+    /// there is such a peer, the others count as larger.
+    pub(super) fn compare(
+        &mut self,
+        own: NodeId,
+        is_leaving: bool,
+        liveness: &Liveness,
+        mono: u64,
+    ) {
         let reach: BTreeSet<NodeId> = liveness.available().chain([own]).collect();
-        let earlier = std::mem::take(&mut self.larger_since);
-        self.smaller.clear();
-        for (node, theirs) in self.reported.iter().filter(|(node, _)| reach.contains(node)) {
-            if theirs.len() > reach.len() && theirs.is_superset(&reach) {
-                self.larger_since.insert(*node, earlier.get(node).copied().unwrap_or(mono));
-            } else if theirs.len() < reach.len() && theirs.is_subset(&reach) {
-                self.smaller.insert(*node);
-            }
+        let peers = || self.reported.iter().filter(|(node, _)| reach.contains(node));
+        let smaller = peers().filter(|(_, theirs)| **theirs != reach && theirs.is_subset(&reach));
+        self.smaller = smaller.map(|(node, _)| *node).collect();
+        let accepts_equal = is_leaving && !self.smaller.is_empty();
+        let larger = peers().filter(|(_, theirs)| {
+            theirs.is_superset(&reach) && (accepts_equal || **theirs != reach)
+        });
+        let since = |node| self.larger_since.get(node).copied().unwrap_or(mono);
+        self.larger_since = larger.map(|(node, _)| (*node, since(node))).collect();
+        if self.larger_since.is_empty() {
+            self.attempts.clear();
         }
+    }
+
+    /// Returns whether a transfer of the partition may begin now, and if so, delays the next one.
+    pub(super) fn attempt(&mut self, id: PartitionId, mono: u64) -> bool {
+        let (next, backoff) = self.attempts.entry(id).or_insert((mono, 2 * OUTREACHED_MS));
+        let is_due = mono >= *next;
+        if is_due {
+            (*next, *backoff) = (mono + *backoff, BACKOFF_MS_MAX.min(2 * *backoff));
+        }
+        is_due
     }
 
     /// Returns the peers that should lead instead of this node.

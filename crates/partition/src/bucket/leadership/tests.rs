@@ -488,3 +488,10 @@ fn only_a_lasting_difference_in_reach_moves_the_leaders() {
     cluster.run(OUTREACHED_MS + 200);
     assert_eq!(cluster.led(), [0, 2, 4]);
 }
+
+#[test]
+fn transfers_to_a_better_connected_node_back_off() {
+    let mut reaches = Reaches::default();
+    let attempts = (0..200).filter(|second| reaches.attempt(PartitionId(0), second * 1_000));
+    assert_eq!(Vec::from_iter(attempts), [0, 2, 6, 14, 30, 62, 122, 182]);
+}
