@@ -14,7 +14,9 @@ use crate::plan::{CLIENT_PORT, CLIENTS, HTTP_PORT, SENTINEL_PORT, host};
 use crate::run::{Context, PROXY_WAIT, Violation};
 use crate::trace;
 use crate::workloads::Workload;
-use quorate_proxy::effect::is_transient;
+use quorate_commands::argv::ArgvBuf;
+use quorate_commands::spec;
+use quorate_proxy::effect::{CommandEffect, is_transient};
 use quorate_resp::{Value, encode_request};
 use quorate_testkit::rng::SeededRng;
 use quorate_transport::socket::TcpStream;
@@ -104,6 +106,14 @@ pub fn interpreter(call: &str, rng: &mut SeededRng) -> String {
 }
 
 impl Request {
+    /// Returns whether a command is one like `FLUSHDB`, whose outcome a proxy cannot recover.
+    fn is_administrative(&self) -> bool {
+        let commands =
+            self.commands.iter().map(|words| ArgvBuf::from_iter(words.iter().map(Vec::as_slice)));
+        let mut effects = commands.filter_map(|one| spec::find(one.argv()).map(CommandEffect::of));
+        effects.any(|effect| effect == CommandEffect::Administration)
+    }
+
     /// Creates a command from arguments that are separated by spaces.
     pub fn new(line: impl AsRef<str>) -> Request {
         Request::of(line.as_ref().split(' '))
@@ -492,7 +502,8 @@ impl Client {
             }
             let is_lost_leader = matches!(reply, Value::Error(error)
                 if error.contains("the leader of partition")
-                    || self.node == CLIENTS && is_transient(format!("-{error}").as_bytes()));
+                    || self.node == CLIENTS && is_transient(format!("-{error}").as_bytes())
+                        && !(error.starts_with("UNKNOWN") && request.is_administrative()));
             ensure!(
                 !is_lost_leader || !self.context.must_hide_failures(self.node, sent),
                 "invisible failover",
