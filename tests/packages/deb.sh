@@ -39,13 +39,14 @@ with_node() {
 
 # Does the same for the proxy, with the book's options.
 with_proxy() {
-    local command
+    local command proxy
     read -ra command < <(sed -n 's/^ExecStart=//; T; s/ .OPTIONS//; p' /usr/lib/systemd/system/quorate-proxy.service)
     install -m 644 quorate-cluster/certs/ca.crt /etc/quorate/ca.crt
     setpriv --reuid quorate --regid quorate --clear-groups "${command[@]}" --url rediss://127.0.0.1:7001 --cacert /etc/quorate/ca.crt >&2 &
+    proxy=$!
     QUORATE_URL="redis://admin:$(<quorate-cluster/admin.pass)@127.0.0.1:6379" with_node "$@"
-    kill $!
-    wait $!
+    kill $proxy
+    wait $proxy
 }
 
 [[ $(with_proxy incr starts) == 1 ]]

@@ -119,14 +119,18 @@ impl Group {
         appended.ok().map(|()| self.last_position())
     }
 
-    /// Appends an ordinary entry, if this replica is a serving leader that is not transferring its
-    /// leadership.
+    /// Returns whether this replica is a serving leader that is not transferring its leadership.
+    pub fn accepts_proposals(&self) -> bool {
+        self.is_serving() && !self.is_transferring()
+    }
+
+    /// Appends an ordinary entry, if this replica [accepts proposals](Self::accepts_proposals).
     ///
     /// This bypasses the raft crate's `MsgPropose`, which would send the entry at once and allocate
     /// a vector for each follower. The next drive sends the entry from our log, which reuses its
     /// vectors.
     fn append(&mut self, data: Bytes) -> Option<Position> {
-        if !self.is_serving() || self.is_transferring() {
+        if !self.accepts_proposals() {
             return None;
         }
         self.wake();

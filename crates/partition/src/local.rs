@@ -142,8 +142,9 @@ impl<M: StateMachine> LocalReplica<M> {
         reply: &mut Vec<u8>,
     ) -> ExecuteStatus {
         // A transfer rejects the pop that precedes a client's departure, so the turn must not pass on.
+        // The same holds once Raft has stepped down, which the partition learns only in the next cycle.
         if M::waits_for_transfer(op)
-            && self.kind.pipeline().is_some_and(|log| log.group().is_transferring())
+            && self.kind.pipeline().is_some_and(|log| !log.group().accepts_proposals())
             && enabled(Rule::TransfersFreezeQueues)
         {
             return ExecuteStatus::NotLeader;

@@ -427,8 +427,9 @@ fn reply_above_one_mebibyte_is_unknown_and_its_write_runs_once() {
 
 #[test]
 fn write_to_a_table_without_a_log_is_not_repeated() {
-    for class in [IN_MEMORY, "{ replicas: 1, durability: none, failover: true }"] {
-        setup().class(class).detects(Rule::OnlyLoggedTablesHaveReceipts).run(|cluster| {
+    let cache = "tables: [{ index: 0, replicas: 1, durability: none, failover: true }]";
+    for setup in [setup().class(IN_MEMORY), setup().with(cache)] {
+        setup.detects(Rule::OnlyLoggedTablesHaveReceipts).run(|cluster| {
             let mut client = send_unanswered(cluster, &["INCR n"]);
             cluster.reset(1, 2);
             assert!(client.reply().starts_with("-UNKNOWN"));

@@ -7,13 +7,19 @@ use super::*;
 use crate::Partition;
 use crate::bucket::failback::{BACKOFF_MS_MIN, STABLE_MS};
 use crate::bucket::reach::OUTREACHED_MS;
-use crate::bucket::{Bucket, Outbox};
+use crate::bucket::{Bucket, Executed, Outbox};
 use crate::clock::HybridClock;
 use crate::local::LocalReplica;
 use crate::replica::Replica;
-use quorate_base::ids::{AnnouncedReplica, Millis};
+use quorate_base::ids::{AnnouncedReplica, Millis, TableIndex};
+use quorate_base::slots::SlotRanges;
+use quorate_batch::{OpResult, Replies};
+use quorate_cluster::slots::SlotMap;
 use quorate_cluster::topology::Topology;
-use quorate_commands::Redis;
+use quorate_commands::argv::ArgvBuf;
+use quorate_commands::blocked::BlockedCall;
+use quorate_commands::plan::RoutingContext;
+use quorate_commands::{Redis, spec};
 use quorate_consensus::{GroupConfig, Recovered};
 use quorate_store::tables::KeyHasher;
 
@@ -242,6 +248,27 @@ fn stopping_node_transfers_all_leadership() {
     cluster.kill(stops, false);
     cluster.run(3_000);
     assert_eq!(cluster.led().iter().sum::<usize>(), 6);
+}
+
+/// A batch can run after Raft has stepped down, and before the partition has noticed. A pop in it is
+/// undone, so a change of the queue would let the next client overtake.
+#[test]
+fn deposed_leader_changes_no_queue() {
+    let mut cluster = Cluster::formed();
+    let (now, bucket) = (cluster.now(), cluster.buckets.get_mut(&NodeId(1)).unwrap());
+    let pipeline = bucket.partition_mut(PartitionId(0)).unwrap().pipeline_mut().unwrap();
+    assert!(pipeline.group_mut().resign());
+
+    let slot_map = &SlotMap::new(SlotRanges::new(1), |_| 0);
+    let (hasher, table) = (KeyHasher::new(7), TableIndex::default());
+    let place = RoutingContext { slot_map, hasher, table, resp3: false, key_bytes_max: 100 };
+    let args = ArgvBuf::from_iter(["BLPOP", "jobs", "0"]);
+    let spec = spec::find(args.argv()).unwrap();
+    let (mut call, _) = BlockedCall::new(spec, args.argv(), &place).unwrap();
+    let (_, join) = call.join_requests().remove(0);
+    let executed = bucket.execute(join, Replies::default(), now, &mut Outbox::default());
+    let Executed::Done(_, replies) = executed else { panic!("the batch has run, and is parked") };
+    assert!(matches!(replies.result(0), OpResult::NotLeader));
 }
 
 #[test]
