@@ -10,12 +10,12 @@ from pathlib import Path
 from . import chart, hosts, performance, programs
 from .report import Report
 from .servers import Fleet
-from .suite import Bench, Suite, Versus, names, numbers, positive
+from .suite import Bench, Versus, names, numbers, positive
 from .system import REPOSITORY, Failure
 
-SUBCOMMANDS = ["strings", "types", "pubsub", "scripts", "programs", "security", "durable", "leader", "eventual",
-               "cache", "cores", "amplification", "archive", "migrate", "resize", "splits", "proxy", "keys",
-               "chat", "optimisations", "instructions", "budgets"]
+SUBCOMMANDS = ["strings", "types", "pubsub", "scripts", "programs", "commands", "security", "durable", "leader",
+               "eventual", "cache", "cores", "amplification", "archive", "migrate", "resize", "splits", "proxy",
+               "keys", "chat", "instructions", "budgets"]
 SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGALRM)
 
 # A suite has the options for which it declares a default.
@@ -35,7 +35,6 @@ class Interrupted(BaseException):
 
 def build_parser():
     parser = argparse.ArgumentParser(prog="bench/run", description=__doc__)
-    parser.set_defaults(suite=Suite())
     subparsers = parser.add_subparsers(dest="subcommand", required=True, metavar="SUBCOMMAND")
     for name in SUBCOMMANDS:
         module = importlib.import_module(f".suites.{name}", __package__)
@@ -129,7 +128,7 @@ def main():
                           else f"received {signal.Signals(number).name}")
 
     def build(substitute=None):
-        quorate = substitute or programs.quorate(options.binary or options.suite.build())
+        quorate = substitute or programs.quorate(options.binary)
         signal.alarm(options.limit)
         return quorate
 

@@ -50,7 +50,6 @@ class Suite:
         self.defaults = defaults
         self.options = []
         self.sections = {}
-        self.build = lambda: None  # returns the binary, if the suite cannot use the release build
 
     def option(self, *flags, **settings):
         """Adds an option that only this suite has. The arguments are those of argparse."""

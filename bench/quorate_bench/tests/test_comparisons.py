@@ -9,7 +9,7 @@ from .. import cli, resp
 from ..load import interleave
 from ..programs import identify
 from ..report import Report, at_least, summarize
-from ..suites import durable, optimisations
+from ..suites import durable
 from ..system import Failure
 
 QUORATE = identify("a", "quorate 0.1.0 (commit 0123abcd)\n")
@@ -49,10 +49,6 @@ class ComparisonTest(unittest.TestCase):
     def test_every_subcommand_parses_its_defaults(self):
         for name in cli.SUBCOMMANDS:
             self.assertEqual(cli.build_parser().parse_args([name]).subcommand, name)
-
-    def test_switches_of_the_optimisations_match_the_sources(self):
-        for text in optimisations.switched_sources().values():
-            self.assertIn(optimisations.VARIABLE, text)
 
     def test_slot_matches_the_redis_cluster_specification(self):
         self.assertEqual(resp.slot(b"123456789"), 0x31C3)
