@@ -185,7 +185,7 @@ jobs:
       - uses: pypa/gh-action-pypi-publish@release/v1
       - uses: actions/setup-node@v6
         with:
-          node-version: 24
+          node-version: 26
       - name: Publish to npm, the main package last
         run: |
           tag=latest

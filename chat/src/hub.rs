@@ -376,7 +376,7 @@ impl Hub {
 async fn run_sweeps(hub: Rc<Hub>) {
     let mut turns = interval(SWEEP_INTERVAL);
     turns.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    for turn in 0_u64.. {
+    for turn in (0..12).cycle() {
         turns.tick().await;
         hub.poll_rooms(false);
         let now = Instant::now();
@@ -386,7 +386,7 @@ async fn run_sweeps(hub: Rc<Hub>) {
         let over: Vec<SocketId> = hub.clients.borrow().iter().filter_map(is_over).collect();
         over.into_iter().for_each(|socket| hub.end_session(socket));
         // Once a minute, recheck sessions and room lists in case a notification was lost.
-        if turn % 12 == 11 {
+        if turn == 11 {
             hub.check_sessions(hub.clients.borrow().keys().copied().collect());
             hub.refresh_room_lists();
         }

@@ -387,7 +387,7 @@ impl Links {
         let mut my_rooms = Vec::new();
         if !rooms.is_empty() {
             let found: Vec<redis::Value> = self.query(ChatTable::Durable, &reads).await?;
-            for (room, found) in rooms.into_iter().zip(found.chunks_exact(3)) {
+            for (room, found) in rooms.into_iter().zip(found.as_chunks::<3>().0) {
                 let changes: Vec<Entry> =
                     redis::from_redis_value(found[0].clone()).unwrap_or_default();
                 let (changes, (last, active)) = (last_number(&changes), read_log_end(&found[1]));
@@ -418,8 +418,12 @@ impl Links {
         }
         // Presence is optional: if the lookup fails, show all members as offline.
         let seen: Vec<bool> = self.query(ChatTable::Presence, &reads).await.unwrap_or_default();
-        let seen =
-            seen.chunks_exact(2).map(|seen| (seen[0], seen[1])).chain(repeat((false, false)));
+        let seen = seen
+            .as_chunks()
+            .0
+            .iter()
+            .map(|&[online, typing]| (online, typing))
+            .chain(repeat((false, false)));
         let member = |(name, (online, typing))| Member { name, online, typing };
         Ok(ChatResponse::Members { members: members.into_iter().zip(seen).map(member).collect() })
     }

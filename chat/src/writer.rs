@@ -193,7 +193,7 @@ async fn store(
         reads.cmd("LPOS").arg(keys::sent(room, sender)).arg(id);
     }
     let found: Vec<Option<u64>> = reads.query_async(&mut connection).await?;
-    let mut found = found.chunks_exact(2);
+    let mut found = found.as_chunks::<2>().0.iter();
     let mut commands = redis::pipe();
     commands.atomic();
     let (mut new, timestamp) = (Vec::new(), now());

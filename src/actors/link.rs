@@ -313,7 +313,7 @@ impl PeerLink {
     fn serve(&mut self, ctx: &mut Context<Self>, task: &mut task::Context<'_>) {
         self.waker = None;
         let number = self.number;
-        let streams: SmallVec<[StreamId; 4]> = self.connections.keys().copied().collect();
+        let streams: SmallVec<StreamId, 4> = self.connections.keys().copied().collect();
         for &stream in &streams {
             if let Err(reason) = self.read(stream, ctx, task) {
                 self.close(stream, &reason);

@@ -147,7 +147,7 @@ impl SharedPartition {
 }
 
 /// Pending acknowledgements from Buckets.
-type Acks = SmallVec<[oneshot::Receiver<()>; 2]>;
+type Acks = SmallVec<oneshot::Receiver<()>, 2>;
 
 /// Waits for all acknowledgements.
 async fn await_acks(ack: Acks) {

@@ -107,7 +107,7 @@ pub struct WalWriter {
 struct PendingAcks {
     /// Empty buffers to return to the Bucket. If one thread allocated them and the other freed
     /// them, the kernel would have to zero their pages repeatedly.
-    spares: SmallVec<[Records; 2]>,
+    spares: SmallVec<Records, 2>,
     written: PersistNumbers,
     synced: PersistNumbers,
 }
@@ -137,7 +137,7 @@ pub struct Append {
     records: Records,
     /// For each partition: the highest persist number, and whether its acknowledgement requires a
     /// sync.
-    numbers: SmallVec<[(PartitionId, u64, bool); 2]>,
+    numbers: SmallVec<(PartitionId, u64, bool), 2>,
     /// Whether any of the records requires a sync.
     sync: bool,
 }
@@ -845,7 +845,7 @@ fn encode(
     mut records: Records,
     persists: &[(PartitionId, Persist)],
 ) -> Append {
-    let mut numbers = SmallVec::<[(PartitionId, u64, bool); 2]>::with_capacity(persists.len());
+    let mut numbers = SmallVec::<(PartitionId, u64, bool), 2>::with_capacity(persists.len());
     for (partition, persist) in persists {
         let partition = *partition;
         let mut sync = false;
@@ -932,7 +932,7 @@ mod tests {
             Append {
                 bucket: 0,
                 records,
-                numbers: smallvec::smallvec![(PartitionId(1), number, false)],
+                numbers: [(PartitionId(1), number, false)].into(),
                 sync: false,
             }
         };

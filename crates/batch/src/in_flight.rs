@@ -127,7 +127,7 @@ struct DestinationQueue {
     received: Replies,
     cursor: usize,
     /// Uncollected replies from earlier batches, by operation number.
-    parked: BTreeMap<u32, SmallVec<[u8; 24]>>,
+    parked: BTreeMap<u32, SmallVec<u8, 24>>,
     /// The first operation whose reply has not been collected.
     next: u32,
     /// The [`Replies::needed`] of the last batch while the lane is suspended, and otherwise 0.
@@ -699,7 +699,7 @@ impl DestinationQueue {
             if let OpResult::Answered(reply) = self.received.result(index)
                 && number >= self.next
             {
-                self.parked.insert(number, SmallVec::from_slice(reply));
+                self.parked.insert(number, SmallVec::from(reply));
             }
         }
         self.received.clear();

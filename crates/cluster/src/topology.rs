@@ -112,7 +112,7 @@ impl Topology {
                 let is_announced = known.term() >= assignment.lowest_term.unwrap_or(Term(1));
                 (has_left || !is_announced).then(|| Leadership::assumed(&placement, id).0)
             };
-            let _ = leader.fetch_update(Ordering::Relaxed, Ordering::Relaxed, update);
+            let _ = leader.try_update(Ordering::Relaxed, Ordering::Relaxed, update);
         }
         self.placement.store(placement);
         self.bump_epoch();

@@ -17,7 +17,7 @@ use quorate_batch::Op;
 use quorate_store::events::{CHANGED, EVENTS, EventCode, KeyEventLog, MISSED, event};
 use quorate_store::stream::Stream;
 use quorate_store::tables::Access;
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 use std::borrow::Cow;
 use std::collections::BTreeSet;
 
@@ -124,7 +124,7 @@ pub(super) fn run_with_events(
         return call.tables.observers.events_mut().into_iter().for_each(KeyEventLog::end);
     }
     let now = call.now;
-    let mut keys: SmallVec<[KeyBefore<'_>; 1]> = SmallVec::new();
+    let mut keys: SmallVec<KeyBefore<'_>, 1> = SmallVec::new();
     let mut add = |table, key: Cow<'_, [u8]>| {
         let existed = call.tables.has_key(table, &key, now);
         let stream = StreamSize::of(spec, call, table, &key);
@@ -189,7 +189,7 @@ fn record_events(
         let touched = keys
             .iter()
             .filter(|one| call.tables.observers.has_touched(one.table, hasher.hash(&one.key)));
-        let touched: SmallVec<[&KeyBefore<'_>; 1]> = touched.collect();
+        let touched: SmallVec<&KeyBefore<'_>, 1> = touched.collect();
         let Some(recorder) = call.tables.observers.events_mut() else { return };
         return touched.iter().for_each(|one| recorder.record(one.table, &one.key, CHANGED));
     }
@@ -232,7 +232,7 @@ fn record_events(
         });
         let mut events = special.unwrap_or_else(|| {
             let deletes = !exists && (STORES.contains(&default_event) || default_event == EXPIRE);
-            smallvec![if deletes { DEL } else { default_event }]
+            SmallVec::inline([if deletes { DEL } else { default_event }])
         });
         if stream.zip(size).is_some_and(|(before, after)| after.consumers > before.consumers) {
             events.push(const { event("xgroup-createconsumer") });

@@ -144,12 +144,12 @@ pub(crate) enum PoppedType {
 }
 
 /// The keyspace events for one key, in the order of emission.
-pub(crate) type KeyEvents = SmallVec<[EventCode; 2]>;
+pub(crate) type KeyEvents = SmallVec<EventCode, 2>;
 
 /// Lists [`KeyEvents`] by name. The empty name only invalidates client caches.
 macro_rules! events {
     ($($name:literal),*) => {
-        $crate::properties::KeyEvents::from_slice(&[
+        $crate::properties::KeyEvents::from([
             $(const { quorate_store::events::event($name) }),*
         ])
     };

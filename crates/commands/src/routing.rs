@@ -120,7 +120,7 @@ impl ReplyLayout {
     }
 
     fn collect<'r>(&self, replies: &'r [Replies]) -> Option<Merged<'r>> {
-        let mut encoded = SmallVec::<[_; 8]>::with_capacity(self.pieces.len());
+        let mut encoded = SmallVec::<_, 8>::with_capacity(self.pieces.len());
         for piece in &self.pieces {
             encoded.push(piece.reply(replies)?);
         }

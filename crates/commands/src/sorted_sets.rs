@@ -232,7 +232,7 @@ fn zadd(call: &mut Call<'_>) -> CommandResult {
         return Err("ERR INCR option supports a single increment-element pair".into());
     }
     // Parse all scores first, so that an invalid one changes nothing.
-    let scores: Option<SmallVec<[f64; 4]>> =
+    let scores: Option<SmallVec<f64, 4>> =
         (first..args.len()).step_by(2).map(|at| double::parse(args.get(at))).collect();
     let scores = scores.ok_or(NOT_A_FLOAT)?;
     add(call, how, call.args.iter().skip(first + 1).step_by(2), &scores)

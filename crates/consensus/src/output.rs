@@ -70,7 +70,7 @@ pub struct Persist {
     pub entries: LoggedEntries,
 }
 
-pub(crate) type LoggedEntries = smallvec::SmallVec<[LoggedEntry; 1]>;
+pub(crate) type LoggedEntries = smallvec::SmallVec<LoggedEntry, 1>;
 
 /// An entry to write to disk. Its payload is `head` followed by `data`.
 #[derive(Clone, Debug)]

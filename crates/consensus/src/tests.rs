@@ -236,7 +236,7 @@ impl Cluster {
 
     fn leader(&self) -> Option<u16> {
         let leads = |(node, replica): (&u16, &Replica)| replica.group.is_serving().then_some(*node);
-        self.replicas.iter().filter_map(leads).last()
+        self.replicas.iter().rev().find_map(leads)
     }
 
     fn isolate(&mut self, node: u16) {

@@ -75,8 +75,8 @@ impl CompactHeartbeat {
         let mut bytes = [0; HEARTBEAT_BYTES];
         bytes[..2].copy_from_slice(&[HEARTBEAT_TAG, kind]);
         let numbers = [message.to, message.from, message.term, message.commit, message.index];
-        for (place, number) in bytes[2..].chunks_exact_mut(8).zip(numbers) {
-            place.copy_from_slice(&number.to_le_bytes());
+        for (place, number) in bytes[2..].as_chunks_mut().0.iter_mut().zip(numbers) {
+            *place = number.to_le_bytes();
         }
         Some(CompactHeartbeat(bytes))
     }

@@ -247,7 +247,7 @@ fn numeral_length(text: &[u8], radix: u32, exponent: u8) -> Option<usize> {
 
 /// Decodes one `\u` escape, or two that form a surrogate pair.
 fn unicode_escape(text: &[u8]) -> Option<char> {
-    let units = text.chunks_exact(6).map_while(|escape| {
+    let units = text.as_chunks::<6>().0.iter().map_while(|escape| {
         let append =
             |unit: u16, digit: &u8| Some(unit << 4 | char::from(*digit).to_digit(16)? as u16);
         escape.strip_prefix(b"\\u")?.iter().try_fold(0, append)

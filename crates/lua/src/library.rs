@@ -69,7 +69,7 @@ pub(super) fn list(lua: &mut Stack<'_>) -> Fallible<Vec<FunctionInfo>> {
 pub(super) fn push_function(lua: &mut Stack<'_>, name: &[u8]) -> Fallible {
     lua.push_bool(false);
     lua.store_in_registry(RegistrySlot::Callback);
-    run_top_level(lua, Registration::Seeking(SmallVec::from_slice(name)))?;
+    run_top_level(lua, Registration::Seeking(SmallVec::from(name)))?;
     lua.push_from_registry(RegistrySlot::Callback);
     if !lua.is_true(-1) {
         return Err(raise_error_reply(lua, "Function not found"));

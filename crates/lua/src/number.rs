@@ -3,7 +3,7 @@
 use smallvec::SmallVec;
 
 /// A formatted number.
-pub type Numeral = SmallVec<[u8; 24]>;
+pub type Numeral = SmallVec<u8, 24>;
 
 /// Truncates like a C cast on x86-64: an out-of-range number becomes `i64::MIN`.
 pub(super) fn truncate(number: f64) -> i64 {
@@ -19,11 +19,11 @@ pub(super) fn print(number: f64, precision: usize) -> Numeral {
     let size = number.abs();
     let whole = size as u64;
     if whole as f64 == size && whole < 10_u64.pow(precision as u32) {
-        text.extend_from_slice(itoa::Buffer::new().format(whole).as_bytes());
+        text.extend(itoa::Buffer::new().format(whole).as_bytes());
     } else if size.is_finite() {
-        text.extend_from_slice(rounded(size, precision).as_bytes());
+        text.extend(rounded(size, precision).as_bytes());
     } else {
-        text.extend_from_slice(if size.is_nan() { b"nan" } else { b"inf" });
+        text.extend(if size.is_nan() { b"nan" } else { b"inf" });
     }
     text
 }
@@ -33,7 +33,7 @@ pub(super) fn print(number: f64, precision: usize) -> Numeral {
 pub fn format_double(number: f64) -> Numeral {
     let whole = number as i64;
     if whole as f64 == number && whole != 0 && whole.unsigned_abs() <= 1 << 62 {
-        return Numeral::from_slice(itoa::Buffer::new().format(whole).as_bytes());
+        return Numeral::from(itoa::Buffer::new().format(whole).as_bytes());
     }
     if number == 0.0 || !number.is_finite() {
         return print(if number.is_nan() { f64::NAN } else { number }, 1);
@@ -45,7 +45,7 @@ pub fn format_double(number: f64) -> Numeral {
     let last = exponent + 1 - significand.bytes().filter(u8::is_ascii_digit).count() as i32;
     let is_plain = (-6..8).contains(&last) || last < 0 && exponent.abs() < 4;
     let text = if is_plain { number.to_string() } else { format!("{significand}e{exponent:+}") };
-    Numeral::from_slice(text.as_bytes())
+    Numeral::from(text.as_bytes())
 }
 
 /// Formats a number that a script passes to a command. Unlike a reply, it has no negative zero.

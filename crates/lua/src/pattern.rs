@@ -19,8 +19,8 @@ pub(super) struct LuaMatcher<'a> {
     text: &'a [u8],
     pattern: &'a [u8],
     /// The start and end of each capture. A position capture has no end.
-    captures: SmallVec<[(usize, Option<usize>); 4]>,
-    retries: SmallVec<[Retry; 4]>,
+    captures: SmallVec<(usize, Option<usize>), 4>,
+    retries: SmallVec<Retry, 4>,
     point: MatchPoint,
 }
 

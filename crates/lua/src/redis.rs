@@ -12,7 +12,7 @@ const REUSED_REPLY_BYTES_MAX: usize = 1 << 16;
 /// The work units charged for one call to the host.
 const HOST_WORK: usize = 500;
 
-type CallArguments<'a> = SmallVec<[&'a [u8]; 16]>;
+type CallArguments<'a> = SmallVec<&'a [u8], 16>;
 
 pub(super) fn install(lua: &mut Stack<'_>, for_scripts: bool) {
     install_common(lua);

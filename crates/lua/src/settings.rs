@@ -66,7 +66,7 @@ pub(super) enum Registration {
     Listing(Vec<FunctionInfo>, BTreeSet<Vec<u8>>),
     /// The top-level code is running again before a call. Only the function with this name is kept,
     /// in `RegistrySlot::Callback`.
-    Seeking(SmallVec<[u8; 32]>),
+    Seeking(SmallVec<u8, 32>),
 }
 
 impl Registration {

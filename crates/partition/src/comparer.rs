@@ -280,7 +280,7 @@ impl Comparer {
         };
         let is_valid = local.replica.comparison.divergence().is_some()
             && group.members().voters.iter().any(|voter| voter.node() == node);
-        lead.chosen = Some(node).filter(|_| is_valid).or(lead.chosen);
+        lead.chosen = is_valid.then_some(node).or(lead.chosen);
         is_valid
     }
 

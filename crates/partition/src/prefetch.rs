@@ -16,7 +16,7 @@ const KEYS_MAX: usize = 64;
 pub(crate) fn prefetch<'a, M: StateMachine>(
     mut ops: impl Iterator<Item = (Option<&'a Keyspace>, OpHead)>,
 ) {
-    let mut keys = SmallVec::<[(Lookahead<'_>, OpCode); KEYS_MAX]>::new();
+    let mut keys = SmallVec::<(Lookahead<'_>, OpCode), KEYS_MAX>::new();
     loop {
         while keys.len() < KEYS_MAX
             && let Some((keyspace, head)) = ops.next()
@@ -43,11 +43,11 @@ pub(crate) fn prefetch<'a, M: StateMachine>(
 pub(crate) fn prefetch_further_keys<'a, M: StateMachine>(
     ops: impl Iterator<Item = (&'a Tables, Op<'a>)>,
 ) {
-    let mut further = SmallVec::<[(&Keyspace, OpHead); 2 * KEYS_MAX]>::new();
+    let mut further = SmallVec::<(&Keyspace, OpHead), { 2 * KEYS_MAX }>::new();
     for (tables, op) in ops {
         let (before, mut is_first) = (further.len(), true);
         M::keys(&op, &mut |table, key| {
-            if !std::mem::take(&mut is_first) && further.len() < further.inline_size() {
+            if !std::mem::take(&mut is_first) && further.len() < 2 * KEYS_MAX {
                 further.push((
                     &tables.keyspace,
                     OpHead { table, hash: tables.hasher().hash(key), ..op.head },

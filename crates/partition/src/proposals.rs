@@ -95,7 +95,7 @@ pub(crate) enum Completion {
 }
 
 /// The completions of one entry, in the order of its mutations.
-pub(crate) type Completions = smallvec::SmallVec<[Completion; 1]>;
+pub(crate) type Completions = smallvec::SmallVec<Completion, 1>;
 
 impl Completion {
     /// Returns the single operations that wait for the mutation.

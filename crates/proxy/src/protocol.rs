@@ -281,7 +281,7 @@ impl ToNode {
     pub fn write(&self, out: &mut Vec<u8>) {
         let message = encode(self);
         let arguments = [COMMAND].into_iter().chain(message.chunks(ARGUMENT_BYTES_MAX));
-        encode_request(&SmallVec::<[&[u8]; 2]>::from_iter(arguments), out);
+        encode_request(&SmallVec::<&[u8], 2>::from_iter(arguments), out);
     }
 
     /// Returns the message in a request, or `None` if it is any other request.

@@ -37,7 +37,7 @@ pub(crate) const RETAINED_BYTES: usize = 16 << 10;
 /// The hashes of the keys that a request names, and whether it may use any other key too.
 #[derive(Clone, Debug, Default)]
 struct KeyHashes {
-    hashes: SmallVec<[u64; 2]>,
+    hashes: SmallVec<u64, 2>,
     is_all: bool,
 }
 
@@ -143,7 +143,7 @@ impl RequestInfo {
 
     fn add(&mut self, other: &RequestInfo) {
         self.keys.is_all |= other.keys.is_all;
-        self.keys.hashes.extend_from_slice(&other.keys.hashes);
+        self.keys.hashes.extend(&other.keys.hashes);
         self.reads |= other.reads;
         self.writes |= other.writes;
         self.has_other_effect |= other.has_other_effect;

@@ -94,7 +94,7 @@ impl<L> Patterns<L> {
         if !self.groups.contains_key(begin) {
             *self.lengths.entry(begin.len()).or_default() += 1;
         }
-        self.groups.entry_ref(begin).or_default().insert(pattern.into(), subscribers);
+        self.groups.entry(begin.into()).or_default().insert(pattern.into(), subscribers);
         self.len += 1;
         self.cost += pattern_cost(pattern);
     }

@@ -15,7 +15,7 @@ pub(super) struct Subscribers<L> {
     /// The clients of this worker thread, by id.
     pub(super) local: BTreeMap<u64, L>,
     /// The subscriber counts of other worker threads.
-    pub(crate) remote: SmallVec<[RemoteCount; 1]>,
+    pub(crate) remote: SmallVec<RemoteCount, 1>,
 }
 
 #[derive(Clone, Copy, Debug)]

@@ -48,7 +48,7 @@ pub struct Recipients {
     pub clients: u64,
     /// The destination nodes, each with a bitmask of worker threads as in
     /// [`super::PublishedMessage::workers`].
-    pub nodes: SmallVec<[(NodeId, u64); 2]>,
+    pub nodes: SmallVec<(NodeId, u64), 2>,
     /// The number of nodes that have subscribers but are unreachable.
     pub missed: u32,
 }
@@ -122,7 +122,7 @@ impl<L> SubscriptionTable<L> {
             TopicKind::Shard => &mut self.shards,
             TopicKind::Change => &mut self.trackers,
         };
-        let subscribers = topics.entry_ref(name).or_default();
+        let subscribers = topics.entry(name.into()).or_default();
         change(subscribers);
         if subscribers.is_empty() {
             topics.remove(name);
@@ -151,7 +151,7 @@ impl<L> SubscriptionTable<L> {
         mut visit: impl FnMut(Option<&[u8]>, &BTreeMap<u64, L>),
     ) -> Recipients {
         let mut reached = Recipients::default();
-        let mut missed = SmallVec::<[NodeId; 2]>::new();
+        let mut missed = SmallVec::<NodeId, 2>::new();
         let mut reach = |pattern: Option<&[u8]>, subscribers: &Subscribers<L>| {
             reached.clients += subscribers.local.len() as u64;
             if !subscribers.local.is_empty() {

@@ -64,7 +64,7 @@ impl TrackingMode {
 }
 
 /// A list of client ids.
-type ClientIds = SmallVec<[u64; 2]>;
+type ClientIds = SmallVec<u64, 2>;
 
 /// The clients that may have cached each key.
 #[derive(Debug)]
@@ -88,7 +88,7 @@ impl TrackedKeys {
     /// evicts another key and returns it with its clients. These clients must receive an
     /// invalidation.
     pub fn track(&mut self, key: &[u8], client: u64, max: usize) -> Option<(Box<[u8]>, ClientIds)> {
-        let clients = self.keys.entry_ref(key).or_default();
+        let clients = self.keys.entry(key.into()).or_default();
         self.name_bytes += if clients.is_empty() { key.len() } else { 0 };
         if !clients.contains(&client) {
             clients.push(client);
@@ -167,10 +167,7 @@ mod tests {
     fn exceeding_limit_evicts_another_key() {
         let mut keys = TrackedKeys::new(1);
         assert!(keys.track(b"a", 1, 1).is_none());
-        assert_eq!(
-            keys.track(b"b", 2, 1),
-            Some((Box::from(&b"a"[..]), SmallVec::from_slice(&[1])))
-        );
+        assert_eq!(keys.track(b"b", 2, 1), Some((Box::from(&b"a"[..]), SmallVec::inline([1]))));
         assert_eq!((keys.len(), keys.items()), (1, 1));
     }
 

@@ -154,7 +154,7 @@ impl Evaluator {
             context,
             buffers,
         );
-        let all: SmallVec<[&[u8]; 16]> = ScriptCall::arguments(op).iter().collect();
+        let all: SmallVec<&[u8], 16> = ScriptCall::arguments(op).iter().collect();
         let (keys, args) = all.split_at(call.keys);
         let function = (call.kind == CallKind::Function).then(|| ScriptCall::function(op));
         let invocation = Invocation { sha: call.sha, function, keys, args, resp3, seed: call.seed };

@@ -353,8 +353,7 @@ fn nth_by_hash<'a>(hashes: &[u64], name: impl Fn(usize) -> &'a [u8], rank: usize
     }
     let (_, &mut nth, _) = hashes.to_vec().select_nth_unstable(rank);
     let before = hashes.iter().filter(|&&hash| hash < nth).count();
-    let mut alike: SmallVec<[usize; 4]> =
-        (0..hashes.len()).filter(|&at| hashes[at] == nth).collect();
+    let mut alike: SmallVec<usize, 4> = (0..hashes.len()).filter(|&at| hashes[at] == nth).collect();
     if alike.len() > 1 {
         alike.sort_unstable_by_key(|&at| name(at));
     }

@@ -649,15 +649,13 @@ mod tests {
     #[test]
     #[cfg_attr(miri, ignore = "it has an allocator of its own")]
     fn size_classes_match_mimalloc() {
-        unsafe extern "C" {
-            fn mi_usable_size(block: *const std::ffi::c_void) -> usize;
-        }
+        use mimalloc::sys::{mi_free, mi_malloc, mi_usable_size};
         for len in (9_usize..9_000).chain((1..60).map(|n| n * 8_111)) {
             // SAFETY: the block comes from mimalloc, and is freed once after its last use.
             let usable = unsafe {
-                let block = libmimalloc_sys::mi_malloc(len.next_multiple_of(8));
+                let block = mi_malloc(len.next_multiple_of(8));
                 let usable = mi_usable_size(block);
-                libmimalloc_sys::mi_free(block);
+                mi_free(block);
                 usable
             };
             assert_eq!(usable, class(len), "{len}");

@@ -24,9 +24,9 @@ pub(crate) enum EditJournal {
 
 /// The states of some distinct members of a collection.
 #[derive(Debug, Default)]
-pub(crate) struct SavedMembers(SmallVec<[(Bytes, Option<MemberData>); 1]>);
+pub(crate) struct SavedMembers(SmallVec<(Bytes, Option<MemberData>), 1>);
 
-type Bytes = SmallVec<[u8; 24]>;
+type Bytes = SmallVec<u8, 24>;
 
 /// The data that belongs to a member, by type of collection.
 #[derive(Debug)]

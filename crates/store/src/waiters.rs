@@ -214,7 +214,7 @@ fn queue_bytes(name: &[u8]) -> usize {
 
 impl WaitTarget<'_> {
     /// Returns the queue's name: the key, the want, and the key's length to separate the two.
-    fn queue(&self) -> SmallVec<[u8; 64]> {
+    fn queue(&self) -> SmallVec<u8, 64> {
         let len = (self.key.len() as u32).to_le_bytes();
         [self.key, self.want, &len].into_iter().flatten().copied().collect()
     }

@@ -4,72 +4,11 @@
 //! allocator calls. An idle node would therefore retain its peak memory indefinitely. To prevent
 //! this, a thread releases its cache when it becomes nearly idle, or when memory is scarce.
 
-use mimalloc::MiMalloc;
+use mimalloc::sys::{mi_option_purge_delay, mi_option_set_default};
 use quorate_base::meter;
 use std::alloc::{GlobalAlloc, Layout};
-use std::ffi::c_void;
 
-/// A mimalloc wrapper that requests explicit alignment only when necessary.
-///
-/// Plain mimalloc allocations are already aligned for all ordinary types. [`MiMalloc`] always uses
-/// the aligned API, which moves any request that exactly fills a size class to the next class. That
-/// wastes up to a fifth of the memory.
-pub struct Allocator;
-
-/// The alignment in bytes that `malloc` guarantees for blocks of at least this size (mimalloc's
-/// `MI_MAX_ALIGN_SIZE`).
-const DEFAULT_ALIGN: usize = 16;
-
-fn has_default_alignment(layout: &Layout) -> bool {
-    layout.align() <= DEFAULT_ALIGN && layout.align() <= layout.size()
-}
-
-unsafe extern "C" {
-    fn mi_malloc(size: usize) -> *mut c_void;
-    fn mi_zalloc(size: usize) -> *mut c_void;
-    fn mi_realloc(block: *mut c_void, size: usize) -> *mut c_void;
-}
-
-// SAFETY: all of these functions belong to mimalloc, so each accepts blocks allocated by the
-// others. Blocks have at least the requested size. The unaligned API is used only when its default
-// alignment satisfies the layout (see `DEFAULT_ALIGN`).
-unsafe impl GlobalAlloc for Allocator {
-    #[inline]
-    unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        match has_default_alignment(&layout) {
-            // SAFETY: `mi_malloc` accepts any size.
-            true => unsafe { mi_malloc(layout.size()).cast() },
-            // SAFETY: the caller upholds the `GlobalAlloc` contract.
-            false => unsafe { MiMalloc.alloc(layout) },
-        }
-    }
-
-    #[inline]
-    unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
-        match has_default_alignment(&layout) {
-            // SAFETY: as above.
-            true => unsafe { mi_zalloc(layout.size()).cast() },
-            // SAFETY: as above.
-            false => unsafe { MiMalloc.alloc_zeroed(layout) },
-        }
-    }
-
-    #[inline]
-    unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
-        // SAFETY: the caller upholds the `GlobalAlloc` contract.
-        unsafe { MiMalloc.dealloc(block, layout) }
-    }
-
-    #[inline]
-    unsafe fn realloc(&self, block: *mut u8, layout: Layout, size: usize) -> *mut u8 {
-        match layout.align() <= DEFAULT_ALIGN && layout.align() <= size {
-            // SAFETY: the caller guarantees that this allocator returned `block`.
-            true => unsafe { mi_realloc(block.cast(), size).cast() },
-            // SAFETY: the caller upholds the `GlobalAlloc` contract.
-            false => unsafe { MiMalloc.realloc(block, layout, size) },
-        }
-    }
-}
+pub use mimalloc::MiMalloc as Allocator;
 
 /// The [`Allocator`] of a node, which reports each block to the [`meter`].
 pub struct MeteredAllocator;
@@ -123,15 +62,10 @@ unsafe impl GlobalAlloc for MeteredAllocator {
 /// With huge pages, Linux maps returned memory again when it merges neighbouring pages. An idle
 /// node then regained half of the memory of its last burst.
 pub fn keep_freed_memory() {
-    /// `mi_option_purge_delay` of mimalloc's `mi_option_t`, versions 2 and 3.
-    const PURGE_DELAY: std::ffi::c_int = 15;
     const PURGE_DELAY_MS: std::ffi::c_long = 30_000;
-    unsafe extern "C" {
-        fn mi_option_set_default(option: std::ffi::c_int, value: std::ffi::c_long);
-    }
-    // SAFETY: mimalloc is linked in, and this function only stores the number. An environment
-    // variable for the same option takes precedence.
-    unsafe { mi_option_set_default(PURGE_DELAY, PURGE_DELAY_MS) }
+    // SAFETY: this function only stores the number. An environment variable for the same option takes
+    // precedence.
+    unsafe { mi_option_set_default(mi_option_purge_delay, PURGE_DELAY_MS) }
     // A kernel without transparent huge pages rejects the call, which is harmless.
     // SAFETY: sets an attribute of this process, and touches no memory.
     #[cfg(target_os = "linux")]
@@ -183,41 +117,12 @@ impl IdleDetector {
 
 /// Releases the calling thread's cached free memory to the operating system.
 pub fn release_free_memory() {
-    unsafe extern "C" {
-        fn mi_collect(force: bool);
-    }
-    // SAFETY: mimalloc is linked in. `mi_collect` may be called at any time and affects only free
-    // memory.
-    unsafe { mi_collect(true) }
+    mimalloc::collect(true);
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    #[cfg_attr(miri, ignore = "the process uses a custom allocator")]
-    fn blocks_are_aligned_and_no_longer_than_needed() {
-        unsafe extern "C" {
-            fn mi_usable_size(block: *const c_void) -> usize;
-        }
-        for size in (1..5_000).chain([65_536, 1 << 20]) {
-            for align in [1, 2, 4, 8, 16, 32, 64].into_iter().filter(|align| *align <= size) {
-                let layout = Layout::from_size_align(size, align).unwrap();
-                // SAFETY: each block is freed once, with its current layout.
-                let (address, usable, zero) = unsafe {
-                    let block = Allocator.alloc_zeroed(layout);
-                    let zero = (0..size).all(|at| *block.add(at) == 0);
-                    let block = Allocator.realloc(block, layout, size + 1);
-                    let address = block as usize;
-                    let usable = mi_usable_size(block.cast());
-                    Allocator.dealloc(block, Layout::from_size_align(size + 1, align).unwrap());
-                    (address, usable, zero)
-                };
-                assert!(zero && address.is_multiple_of(align) && usable > size, "{layout:?}");
-            }
-        }
-    }
 
     #[test]
     fn memory_is_released_once_after_a_burst() {

@@ -233,9 +233,9 @@ impl Phase {
 type Awaiting = Participants;
 
 /// The replies of each participant, in order of arrival.
-type PartReplies = SmallVec<[(PartitionId, Replies); 3]>;
+type PartReplies = SmallVec<(PartitionId, Replies), 3>;
 
-type VoterPrepares = SmallVec<[(PartitionId, Box<Prepare>); 3]>;
+type VoterPrepares = SmallVec<(PartitionId, Box<Prepare>), 3>;
 
 fn in_order(replies: &mut PartReplies) -> Vec<Replies> {
     replies.sort_unstable_by_key(|(partition, _)| *partition);
@@ -666,7 +666,7 @@ impl<M: StateMachine> Transactions<M> {
         let is_direct = !txn.is_group_commit()
             && waiting.is_empty()
             && (2..=self.direct_voters_max).contains(&participants.len());
-        participants.extend_from_slice(&waiting);
+        participants.extend(&waiting);
         let (synced, done_below) = (self.routes.is_synced::<M>(&txn.request), self.done_below());
         let commands = &txn.request.coordinator_ops;
         let is_move = !commands.is_empty() && !commands.heads().any(|head| M::grows(head.code));

@@ -147,7 +147,7 @@ struct Granted {
 
 #[derive(Debug, Default)]
 struct Contended {
-    holders: SmallVec<[Holder; 1]>,
+    holders: SmallVec<Holder, 1>,
     /// The waiters, oldest first.
     queue: VecDeque<QueueEntry>,
 }

@@ -14,7 +14,7 @@ use std::hash::{Hash, Hasher};
 /// The lock on one key, or on the whole partition.
 #[derive(Debug, Default)]
 pub(crate) struct KeyLock {
-    holders: SmallVec<[Holder; 1]>,
+    holders: SmallVec<Holder, 1>,
     /// The number of requests that wait for this lock at the lock manager.
     waiting: u32,
     /// Whether the lock manager tracks this lock. If so, every change must be reported to it.

@@ -263,7 +263,7 @@ impl From<LockRequestRef<'_>> for LockRequest {
 
 /// An owned list of encoded lock requests. A list with one short key needs no allocation.
 #[derive(PartialEq, Eq)]
-pub struct PackedLockRequests(SmallVec<[u8; 40]>);
+pub struct PackedLockRequests(SmallVec<u8, 40>);
 
 impl PackedLockRequests {
     /// Encodes the lock requests.
@@ -281,7 +281,7 @@ impl PackedLockRequests {
 
 impl From<LockRequests<'_>> for PackedLockRequests {
     fn from(lock_requests: LockRequests<'_>) -> PackedLockRequests {
-        PackedLockRequests(SmallVec::from_slice(lock_requests.0))
+        PackedLockRequests(SmallVec::from(lock_requests.0))
     }
 }
 

@@ -20,7 +20,7 @@ use smallvec::SmallVec;
 const RELAYED_BYTES_MAX: usize = 1 << 20;
 
 /// A list of participants of a transaction. Up to eight are stored inline.
-pub type Participants = SmallVec<[PartitionId; 8]>;
+pub type Participants = SmallVec<PartitionId, 8>;
 
 /// A lock that a transaction needs: a key and an access mode.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]

@@ -10,7 +10,7 @@ use smallvec::SmallVec;
 const SHORT_BYTES: usize = 48;
 
 /// Raft messages in the order sent, each with its partition.
-pub type RaftMessages = SmallVec<[(PartitionId, RaftMessage); 1]>;
+pub type RaftMessages = SmallVec<(PartitionId, RaftMessage), 1>;
 
 /// One raft message. Both variants are encoded as a byte string, and compare equal if their bytes
 /// do.
@@ -18,7 +18,7 @@ pub type RaftMessages = SmallVec<[(PartitionId, RaftMessage); 1]>;
 pub enum RaftMessage {
     /// A short message that was decoded without an allocation. Nearly all messages to a leader are
     /// short.
-    Short(SmallVec<[u8; SHORT_BYTES]>),
+    Short(SmallVec<u8, SHORT_BYTES>),
     /// A message whose entries can stay in its buffer.
     Shared(Bytes),
 }
@@ -38,7 +38,7 @@ impl std::ops::Deref for RaftMessage {
 impl From<&[u8]> for RaftMessage {
     fn from(bytes: &[u8]) -> RaftMessage {
         match bytes.len() {
-            ..=SHORT_BYTES => RaftMessage::Short(SmallVec::from_slice(bytes)),
+            ..=SHORT_BYTES => RaftMessage::Short(SmallVec::from(bytes)),
             _ => RaftMessage::Shared(Bytes::copy_from_slice(bytes)),
         }
     }

@@ -476,11 +476,11 @@ pub struct Persisted {
     /// The partitions and their persist numbers.
     pub numbers: PersistNumbers,
     /// Empty buffers for reuse.
-    pub spares: SmallVec<[Records; 2]>,
+    pub spares: SmallVec<Records, 2>,
 }
 
 /// Partitions, each with the number of one of its writes to the log.
-pub type PersistNumbers = SmallVec<[(PartitionId, u64); 2]>;
+pub type PersistNumbers = SmallVec<(PartitionId, u64), 2>;
 
 /// The entries read for a fetch.
 #[derive(Message)]

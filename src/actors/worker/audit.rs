@@ -80,7 +80,8 @@ impl AuditWriter {
         }
         let store = |(class, records): (_, Vec<AuditRecord>)| {
             let is_awaited = records.iter().any(|record| record.outcome == AuditOutcome::Ok);
-            Some(self.store(class, records)).filter(|_| is_awaited)
+            let stored = self.store(class, records);
+            is_awaited.then_some(stored)
         };
         classes.into_iter().filter(|(_, records)| !records.is_empty()).filter_map(store).collect()
     }

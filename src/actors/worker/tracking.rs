@@ -291,7 +291,7 @@ impl Tracking<'_> {
                 is_all = true;
                 continue;
             };
-            let clients: SmallVec<[u64; 2]> = self.trackers.keys.borrow_mut().take(key);
+            let clients: SmallVec<u64, 2> = self.trackers.keys.borrow_mut().take(key);
             for client in clients {
                 let is_own = |tracker: &Tracker| tracker.writes_now(key);
                 let is_own = self.trackers.clients.borrow().get(&client).is_some_and(is_own);

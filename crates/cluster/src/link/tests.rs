@@ -414,8 +414,8 @@ fn one_way_cut_is_suspected_after_election_timeout() {
         }
         wire.cut[unresponsive] = false;
         wire.run(SUSPECT_MS);
-        for side in 0..2 {
-            assert_eq!(wire.effects[side], [LinkEffect::Suspect, LinkEffect::Trust(1)]);
+        for effects in wire.effects {
+            assert_eq!(effects, [LinkEffect::Suspect, LinkEffect::Trust(1)]);
         }
     }
 }
@@ -426,8 +426,8 @@ fn a_silent_node_is_lost_and_linked_again() {
     wire.cut = [true, true];
     wire.run(SILENCE_MS + SUSPECT_MS);
     let down = LinkEffect::Down("silent for 2800 ms".into());
-    for side in 0..2 {
-        assert_eq!(wire.effects[side], [LinkEffect::Suspect, down.clone(), LinkEffect::Final]);
+    for effects in &wire.effects {
+        assert_eq!(*effects, [LinkEffect::Suspect, down.clone(), LinkEffect::Final]);
     }
     wire.cut = [false, false];
     wire.run(5_000);

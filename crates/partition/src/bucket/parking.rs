@@ -307,7 +307,7 @@ impl<M: StateMachine> Parking<M> {
     ) {
         let Some(waiting) = self.get(parked) else { return };
         let Some(tag) = &waiting.batch.tag else { return };
-        let mut lists = SmallVec::<[(PartitionId, Vec<u8>); 1]>::new();
+        let mut lists = SmallVec::<(PartitionId, Vec<u8>), 1>::new();
         for index in 0..waiting.replies.len() {
             // An operation that has not run has an empty reply.
             let (id, reply) = (waiting.batch.head(index).partition, waiting.reply(index));

@@ -86,7 +86,7 @@ impl Intent {
     pub(crate) fn query_targets(&self, own: PartitionId) -> Participants {
         match own == self.primary {
             true => self.voters().iter().copied().filter(|id| *id != own).collect(),
-            false => Participants::from_slice(&[self.primary]),
+            false => Participants::inline([self.primary]),
         }
     }
 

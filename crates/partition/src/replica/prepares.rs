@@ -256,7 +256,7 @@ impl<M: StateMachine> Replica<M> {
         });
         let keyspace = &self.engine.tables.keyspace;
         let keys = keys.take(PREFETCHED_OPS);
-        let keys: SmallVec<[_; PREFETCHED_OPS]> = keys
+        let keys: SmallVec<_, PREFETCHED_OPS> = keys
             .filter_map(|(table, key)| {
                 keyspace.lookahead(table, self.engine.tables.hasher().hash(key))
             })

@@ -36,7 +36,7 @@ pub struct Receipts {
 #[derive(Debug, Default)]
 struct OriginReceipts {
     /// The encoded replies of each request, by ascending number.
-    receipts: VecDeque<(u64, SmallVec<[u8; 24]>)>,
+    receipts: VecDeque<(u64, SmallVec<u8, 24>)>,
     /// The memory of `receipts` in bytes.
     bytes: usize,
     /// The number below which receipts may have expired.
@@ -50,10 +50,10 @@ impl OriginReceipts {
     fn add(&mut self, number: u64, replies: &[u8]) {
         self.bytes += replies.len();
         match self.position(number) {
-            Ok(at) => self.receipts[at].1.extend_from_slice(replies),
+            Ok(at) => self.receipts[at].1.extend(replies),
             Err(at) => {
                 self.bytes += RECEIPT_OVERHEAD_BYTES;
-                self.receipts.insert(at, (number, SmallVec::from_slice(replies)));
+                self.receipts.insert(at, (number, SmallVec::from(replies)));
             }
         }
     }

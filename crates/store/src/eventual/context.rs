@@ -50,7 +50,7 @@ const REPLICAS_MAX: usize = 4096;
 /// write therefore implies seeing the earlier ones, and one number per replica is sufficient.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "ByteBuf", into = "ByteBuf")]
-pub struct Context(SmallVec<[Dot; 3]>);
+pub struct Context(SmallVec<Dot, 3>);
 
 impl Context {
     /// Returns whether the context includes `dot`.
@@ -121,7 +121,7 @@ impl Context {
     /// Consumes a context from the front of `bytes`. Returns `None` if the encoding is invalid.
     pub fn read(bytes: &mut &[u8]) -> Option<Context> {
         let len = take_varint(bytes)?;
-        let mut dots: SmallVec<[Dot; 3]> = SmallVec::new();
+        let mut dots: SmallVec<Dot, 3> = SmallVec::new();
         for _ in 0..len {
             let node = NodeId(u16::try_from(take_varint(bytes)?).ok()?);
             let generation = u32::try_from(take_varint(bytes)?).ok()?;

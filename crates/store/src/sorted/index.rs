@@ -51,7 +51,7 @@ const DIRECTORY_SLACK: usize = 8;
 const PREFETCH_DISTANCE: usize = 4;
 
 /// The hashes of a batch of members from one leaf. A batch usually has one member.
-type Hashes = SmallVec<[u64; 4]>;
+type Hashes = SmallVec<u64, 4>;
 
 /// Returns the fingerprint: the byte of a member's hash that is stored with it in the leaf.
 #[inline]

@@ -19,7 +19,7 @@ use smallvec::SmallVec;
 use std::ops::Range;
 
 /// A path from the root to a leaf: each inner node, with the index of the child taken.
-type Path = SmallVec<[TreeStep; 8]>;
+type Path = SmallVec<TreeStep, 8>;
 
 #[derive(Clone, Copy)]
 pub(super) struct TreeStep {

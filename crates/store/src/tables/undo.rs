@@ -95,7 +95,7 @@ enum UndoRecord {
     Whole,
 }
 
-type SavedName = SmallVec<[u8; 32]>;
+type SavedName = SmallVec<u8, 32>;
 
 /// The part of a key's state that a change has replaced.
 enum KeyPart {

@@ -41,7 +41,7 @@ pub type ClientTxn = (ClientId, TxnRequest);
 
 /// The sorted ids of the replica sets in which a transaction needs a quorum. Only transactions with
 /// equal lists are grouped, so that an outage affects all members alike.
-type ReplicaSets = SmallVec<[u32; 4]>;
+type ReplicaSets = SmallVec<u32, 4>;
 
 /// The state that decides which transactions are grouped.
 #[derive(Debug)]

@@ -322,7 +322,7 @@ fn find_table(site: &HttpState, name: Option<Vec<u8>>) -> Result<TableIndex, Htt
 /// Returns the glob pattern for the keys that start with `prefix`.
 fn pattern(prefix: &[u8]) -> Vec<u8> {
     let escape = |byte: &u8| br"*?[]\".contains(byte).then_some(b'\\').into_iter().chain([*byte]);
-    prefix.iter().flat_map(escape).chain([b'*']).collect()
+    prefix.iter().flat_map(escape).chain(*b"*").collect()
 }
 
 /// Splits the reply to a scan into the next cursor, if there is one, and the elements.
