@@ -69,6 +69,9 @@ fn leader_behind_reset_links_serves_no_stale_read() {
 fn death_is_noticed_at_once_although_the_busy_connections_are_reset() {
     Setup::new().detects(Rule::ExitsAreNoticedAtOnce).run(|cluster| {
         let (key, mut client) = (cluster.key_on(1, "key"), cluster.connect(2));
+        // Followers get their first clock reading after the leader's first tick. A successor without one
+        // would wait an election timeout for the dead node's.
+        cluster.advance(ms(200));
         cluster.pause(1);
         client.send(&format!("INCR {key}"));
         cluster.advance(ms(200));
