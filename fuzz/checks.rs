@@ -116,7 +116,7 @@ pub fn proxy(data: &[u8]) {
     }
     assert!(counts.requests <= 5, "a request is answered once");
     let id = WindowId { first: 1, end: 9, ..WindowId::default() };
-    let window = DoubtfulWindow { id, changes_table: false, is_blocking: false };
+    let window = DoubtfulWindow { id, ..DoubtfulWindow::default() };
     let outcome = resolve(&window, &[data.to_vec().into()], TableIndex::all().collect());
     assert!(outcome.answers.keys().all(|number| (1..9).contains(number)));
 }

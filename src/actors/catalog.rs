@@ -17,6 +17,7 @@
 //! A node needs the users and the map even before it can reach the catalog, so it keeps both on
 //! disk ([`DurableCopy`]).
 
+use crate::actors::executor::RoundTag;
 use crate::actors::router::Router;
 use crate::actors::thread::Thread;
 use crate::actors::wal_writer::Stop;
@@ -25,7 +26,8 @@ use actix::fut::{ActorFutureExt, wrap_future};
 use actix::{Actor, AsyncContext, Context};
 use futures::future::LocalBoxFuture;
 use quorate_base::error::Error;
-use quorate_batch::{OpResult, Replies};
+use quorate_base::ids::PartitionId;
+use quorate_batch::{Batch, OpResult, Replies};
 use quorate_cluster::presence::Period;
 use quorate_commands::CommandError;
 use quorate_commands::catalog::{CatalogQuery, CatalogRecord, CatalogReply, RecordStamp};
@@ -72,24 +74,52 @@ impl From<CatalogError> for CommandError {
     }
 }
 
+/// The client on whose behalf the catalog is changed.
+#[derive(Clone, Copy, Debug)]
+pub struct CatalogCaller {
+    /// The period in which the client sent its command. An absence since then cancels the change.
+    pub period: Period,
+    /// The identity of a proxy's command, under which the change logs its receipt.
+    pub(crate) tag: Option<RoundTag>,
+}
+
+impl CatalogCaller {
+    /// The node itself.
+    pub(super) const INTERNAL: CatalogCaller =
+        CatalogCaller { period: Period::INTERNAL, tag: None };
+
+    /// Encodes a request. If it is a change that succeeds, the client's reply will be `answer`.
+    pub(super) fn batch(
+        self,
+        query: CatalogQuery<'_>,
+        catalog: PartitionId,
+        answer: &[u8],
+    ) -> Batch {
+        let is_change = matches!(query, CatalogQuery::Put(..) | CatalogQuery::Flush);
+        let Some(tag) = self.tag.filter(|_| is_change) else { return query.batch(catalog) };
+        let mut batch = query.batch_with_echo(catalog, Some(answer));
+        tag.tag_batch(&mut batch, &[0]);
+        batch
+    }
+}
+
 /// A sender of requests to the catalog's leader.
 pub(super) struct CatalogClient {
     router: Arc<Router>,
     /// The time after which a failed request is no longer retried.
     until: Instant,
-    period: Period,
+    caller: CatalogCaller,
 }
 
 impl CatalogClient {
     /// Returns a client that retries its requests until a deadline.
     pub(super) fn until(router: &Arc<Router>, until: Instant) -> CatalogClient {
-        CatalogClient { router: router.clone(), until, period: Period::INTERNAL }
+        CatalogClient { router: router.clone(), until, caller: CatalogCaller::INTERNAL }
     }
 
-    /// Makes the requests fail once this node has been absent since `period`, in which a client
-    /// asked for them.
-    pub(super) fn for_client(self, period: Period) -> CatalogClient {
-        CatalogClient { period, ..self }
+    /// Sends the requests on behalf of a client.
+    pub(super) fn for_client(self, caller: CatalogCaller) -> CatalogClient {
+        CatalogClient { caller, ..self }
     }
 
     /// Returns a client that sends each request once.
@@ -114,18 +144,20 @@ impl CatalogClient {
     }
 
     /// Stores a revision of a record. Returns false if another writer has stored that revision
-    /// first. The caller may then apply its edit to the newer record.
+    /// first. The caller may then apply its edit to the newer record. `answer` is the client's reply
+    /// after a success, which only a proxy's receipt needs.
     pub(super) async fn swap(
         &self,
         record: CatalogRecord,
         revision: u64,
         after: Option<u64>,
         text: &[u8],
+        answer: &[u8],
     ) -> Result<bool, CatalogError> {
         let writer = u64::from_le_bytes(random().map_err(|_| CatalogError::Unavailable)?);
         let stamp = RecordStamp { revision, writer };
         let (reply, is_in_doubt) =
-            self.retry(CatalogQuery::Put(record, stamp, after, text)).await?;
+            self.retry(CatalogQuery::Put(record, stamp, after, text), answer).await?;
         // Suppose the reply for revision 5 is lost, and the retry finds revision 6. That may be
         // built on this write, so applying the edit again could repeat it.
         if is_in_doubt && reply.stamp.revision > revision {
@@ -139,19 +171,23 @@ impl CatalogClient {
         &self,
         query: CatalogQuery<'_>,
     ) -> Result<CatalogReply, CatalogError> {
-        Ok(self.retry(query).await.map_err(|_| CatalogError::Unavailable)?.0)
+        Ok(self.retry(query, b"").await.map_err(|_| CatalogError::Unavailable)?.0)
     }
 
     /// Returns the reply, and whether an earlier attempt may have been executed.
-    async fn retry(&self, query: CatalogQuery<'_>) -> Result<(CatalogReply, bool), CatalogError> {
+    async fn retry(
+        &self,
+        query: CatalogQuery<'_>,
+        answer: &[u8],
+    ) -> Result<(CatalogReply, bool), CatalogError> {
         let mut is_in_doubt = false;
         loop {
-            match self.attempt(query).await {
+            match self.attempt(query, answer).await {
                 Ok(reply) => return Ok((reply, is_in_doubt)),
                 Err(refused @ CatalogError::Refused(_)) if !is_in_doubt => return Err(refused),
                 Err(error) => is_in_doubt |= error == CatalogError::InDoubt,
             }
-            if self.is_late() || !self.router.gate.pass(self.period).await {
+            if self.is_late() || !self.router.gate.pass(self.caller.period).await {
                 return Err(if is_in_doubt {
                     CatalogError::InDoubt
                 } else {
@@ -162,13 +198,19 @@ impl CatalogClient {
         }
     }
 
-    async fn attempt(&self, query: CatalogQuery<'_>) -> Result<CatalogReply, CatalogError> {
+    async fn attempt(
+        &self,
+        query: CatalogQuery<'_>,
+        answer: &[u8],
+    ) -> Result<CatalogReply, CatalogError> {
         // A write that was abandoned after a timeout could still be executed much later.
         let limit =
             if matches!(query, CatalogQuery::Put(..)) { Duration::MAX } else { READ_TIMEOUT };
         let (router, catalog) = (&self.router, self.router.map().catalog);
-        let (destination, batch) = (router.route(catalog), query.batch(catalog));
-        let outcome = router.execute_for(self.period, destination, batch, Replies::default());
+        let (destination, batch) =
+            (router.route(catalog), self.caller.batch(query, catalog, answer));
+        let outcome =
+            router.execute_for(self.caller.period, destination, batch, Replies::default());
         let replies = match timeout(limit, outcome).await {
             Ok(Ok((_, replies))) => replies,
             _ => return Err(CatalogError::InDoubt),

@@ -3,6 +3,8 @@
 //! Most commands that wait need no socket and no buffers. They need the client's identity, and they
 //! must stop waiting when the client is killed. A [`Requester`] gives them that much of a Session.
 
+use super::catalog::CatalogCaller;
+use super::executor::RoundTag;
 use super::worker::{ClientEntry, WorkerState};
 use futures::future::try_join_all;
 use quorate_acl::guard::Guard;
@@ -27,9 +29,16 @@ pub(super) struct Requester<'a> {
     pub entry: &'a ClientEntry,
     /// The period in which the client sent the command.
     pub period: Period,
+    /// The identity of the command, if it is a proxy's change of the catalog.
+    pub tag: Option<&'a RoundTag>,
 }
 
 impl Requester<'_> {
+    /// Returns the client as the author of a change to the catalog.
+    pub(super) fn caller(self) -> CatalogCaller {
+        CatalogCaller { period: self.period, tag: self.tag.copied() }
+    }
+
     /// Waits until the command may start. Returns false if it is from before an absence of this node.
     pub(super) async fn pass_gate(self) -> bool {
         self.worker.router.gate.pass(self.period).await

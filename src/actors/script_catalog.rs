@@ -1,7 +1,7 @@
 //! The `SCRIPT` and `FUNCTION` commands, and script lookup. All of them query the catalog
 //! partition.
 
-use crate::actors::catalog::CatalogClient;
+use crate::actors::catalog::{CatalogCaller, CatalogClient};
 use crate::actors::executor::execute_for_client;
 use crate::actors::messages::execute::{Execute, ReplyTo};
 use crate::actors::worker::WorkerState;
@@ -51,13 +51,13 @@ async fn query_catalog(
     budget: &mut RetryBudget,
     query: CatalogQuery<'_>,
 ) -> Result<CatalogReply, Refused> {
-    query_for_client(worker, Period::INTERNAL, budget, query).await
+    query_for_client(worker, CatalogCaller::INTERNAL, budget, query).await
 }
 
-/// Like [`query_catalog`], for a change that must not start after an absence since `period`.
+/// Like [`query_catalog`], for a client's request whose reply is `+OK`.
 async fn query_for_client(
     worker: &Rc<WorkerState>,
-    period: Period,
+    caller: CatalogCaller,
     budget: &mut RetryBudget,
     query: CatalogQuery<'_>,
 ) -> Result<CatalogReply, Refused> {
@@ -65,8 +65,8 @@ async fn query_for_client(
         (worker.setup.catalog, b"CLUSTERDOWN the node is stopping".to_vec());
     for _ in 0..TRIES_MAX {
         let ticket = worker.scripts.cache.borrow_mut().begin_request((worker.setup.clock)());
-        let sent =
-            execute_for_client(worker, period, partition, query.batch(partition), &mut *budget);
+        let batch = caller.batch(query, partition, b"+OK\r\n");
+        let sent = execute_for_client(worker, caller.period, partition, batch, &mut *budget);
         let Ok((_, replies)) = sent.await else { break };
         let OpResult::Answered(reply) = replies.result(0) else { continue };
         if let Some(answer) = CatalogReply::read(reply) {
@@ -247,13 +247,13 @@ pub(super) async fn serve(
     command: ScriptCommand,
     argv: Argv<'_>,
     (user, is_repeatable): (&[u8], bool),
-    period: Period,
+    caller: CatalogCaller,
     reply: &mut Reply<'_>,
 ) -> bool {
     if !command.check_options(argv, reply) {
         return true;
     }
-    let executed = execute(worker, command, argv, (user, is_repeatable), period, reply).await;
+    let executed = execute(worker, command, argv, (user, is_repeatable), caller, reply).await;
     executed.inspect_err(|error| reply.error_bytes(error)).unwrap_or(true)
 }
 
@@ -262,7 +262,7 @@ async fn execute(
     command: ScriptCommand,
     argv: Argv<'_>,
     (user, is_repeatable): (&[u8], bool),
-    period: Period,
+    caller: CatalogCaller,
     reply: &mut Reply<'_>,
 ) -> Result<bool, Refused> {
     let budget = &mut RetryBudget::default();
@@ -293,7 +293,7 @@ async fn execute(
             known.into_iter().for_each(|is_there| reply.int(is_there.into()));
         }
         ScriptCommand::Flush => {
-            query_for_client(worker, period, budget, CatalogQuery::Flush).await?;
+            query_for_client(worker, caller, budget, CatalogQuery::Flush).await?;
             end_leases(worker).await;
             reply.ok();
         }
@@ -310,11 +310,14 @@ async fn execute(
             let mut change = LibraryChange::read(command, argv)?;
             change.is_repeatable = is_repeatable;
             let added = compile_all(worker, &change.added, LOAD_MAX).await?;
-            let is_new = swap(worker, period, budget, &change, &added).await? || added.is_empty();
+            let mut answer = Vec::new();
             match added.first().filter(|_| command == ScriptCommand::LoadLibrary) {
-                Some(library) => reply.bulk(library.name()),
-                None => reply.ok(),
+                Some(library) => Reply::new(&mut answer, false).bulk(library.name()),
+                None => Reply::new(&mut answer, false).ok(),
             }
+            let is_new =
+                swap(worker, caller, budget, &change, &added, &answer).await? || added.is_empty();
+            reply.raw(&answer);
             drop((turn, change, added));
             // This is needed even if nothing has changed: a cache may hold a library that another
             // client has just removed.
@@ -329,10 +332,11 @@ async fn execute(
 /// first. Returns whether they had to be written.
 async fn swap(
     worker: &Rc<WorkerState>,
-    period: Period,
+    caller: CatalogCaller,
     budget: &mut RetryBudget,
     change: &LibraryChange,
     added: &[Library],
+    answer: &[u8],
 ) -> Result<bool, Refused> {
     for _ in 0..SWAPS_MAX {
         let (before, stamp) = match change.flushes {
@@ -359,12 +363,13 @@ async fn swap(
             &worker.router,
             Instant::now() + worker.node.limits().failover_wait,
         )
-        .for_client(period);
+        .for_client(caller);
         let swap = catalog.swap(
             CatalogRecord::Libraries,
             stamp.revision.saturating_add(1),
             Some(stamp.writer),
             &payload,
+            answer,
         );
         if swap.await.map_err(|error| CommandError::from(error).as_ref().to_vec())? {
             return Ok(true);
@@ -375,7 +380,7 @@ async fn swap(
 
 /// Waits until no script cache in the cluster has a lease from before this call: all nodes have
 /// revoked their leases, or the leases have expired.
-async fn end_leases(worker: &WorkerState) {
+pub(super) async fn end_leases(worker: &WorkerState) {
     let expired = Instant::now() + Duration::from_millis(LEASE.expiry_wait_ms());
     worker.scripts.revoke_leases();
     if ask_peers(worker, REVOKE, &[], expired).await.contains(&false) {

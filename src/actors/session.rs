@@ -72,6 +72,7 @@ use quorate_commands::round_access::RoundAccess;
 use quorate_commands::transaction::{Queue, WatchedKeys};
 use quorate_config::Encryption;
 use quorate_console::audit::PendingActions;
+use quorate_proxy::effect::CommandEffect;
 use quorate_sys::process::send_queue_bytes;
 use quorate_transport::stream::{Reader, Stream};
 use std::future::poll_fn;
@@ -275,13 +276,18 @@ impl Session {
 
     fn requester(&self) -> Requester<'_> {
         let Session { worker, entry, state: State { client, guard, .. }, .. } = self;
-        Requester { worker, client, guard, entry, period: self.executor.period() }
+        // Within a `MULTI`, the last command is `EXEC`, whose receipt has been logged already.
+        let changes_catalog =
+            |_: &_| client.last.map(CommandEffect::of) == Some(CommandEffect::Catalog);
+        let tag = self.executor.tag.as_deref().filter(changes_catalog);
+        Requester { worker, client, guard, entry, period: self.executor.period(), tag }
     }
 
     fn tracker(&mut self) -> Tracker<'_> {
         let Session { worker, entry, output, state: State { client, guard, access, .. }, .. } =
             self;
-        let requester = Requester { worker, client, guard, entry, period: self.executor.period() };
+        let requester =
+            Requester { worker, client, guard, entry, period: self.executor.period(), tag: None };
         Tracker { requester, output, access }
     }
 

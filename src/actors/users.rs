@@ -10,6 +10,8 @@ mod settings;
 
 pub use self::settings::Reconfigure;
 
+pub(super) use self::changes::NOT_CONFIRMED;
+
 use self::changes::Changes;
 use super::catalog::{CatalogClient, DurableCopy, write_or_stop};
 use super::env::NodeEnv;

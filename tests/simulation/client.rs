@@ -106,7 +106,7 @@ pub fn interpreter(call: &str, rng: &mut SeededRng) -> String {
 }
 
 impl Request {
-    /// Returns whether a command is one like `FLUSHDB`, whose outcome a proxy cannot recover.
+    /// Returns whether a command is one like `CLIENT KILL`, whose outcome a proxy cannot recover.
     fn is_administrative(&self) -> bool {
         let commands =
             self.commands.iter().map(|words| ArgvBuf::from_iter(words.iter().map(Vec::as_slice)));

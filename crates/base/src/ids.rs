@@ -147,6 +147,21 @@ impl TableSet {
         self.0 == 0
     }
 
+    /// Returns the tables that are in either set.
+    pub fn union(self, other: TableSet) -> TableSet {
+        TableSet(self.0 | other.0)
+    }
+
+    /// Returns the tables that are in both sets.
+    pub fn intersection(self, other: TableSet) -> TableSet {
+        TableSet(self.0 & other.0)
+    }
+
+    /// Returns whether all tables of this set are in `other`.
+    pub fn is_subset(self, other: TableSet) -> bool {
+        self.intersection(other) == self
+    }
+
     /// Returns the client tables in the set, in ascending order. The catalog is omitted.
     pub fn iter(self) -> impl Iterator<Item = TableIndex> {
         TableIndex::all().filter(move |table| self.contains(*table))

@@ -62,6 +62,9 @@ const TOKENS_MAX: usize = 32;
 /// The prefix of the [keys](audit_key) of audit records. Each class of records is a ring.
 const AUDIT: &[u8] = b"audit";
 
+/// The position of the [echo](CatalogQuery::batch_with_echo) among the arguments of a change.
+const ECHO_ARGUMENT: usize = 5;
+
 /// A value in the catalog that is replaced as a whole.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CatalogRecord {
@@ -170,6 +173,14 @@ impl CatalogQuery<'_> {
 
     /// Encodes the request as a batch for `partition`, which holds the catalog.
     pub fn batch(self, partition: PartitionId) -> Batch {
+        self.batch_with_echo(partition, None)
+    }
+
+    /// Like [`CatalogQuery::batch`]. If a `Put` or a `Flush` succeeds, its reply has `echo` as content.
+    ///
+    /// A proxy's receipt is the reply of an operation. The echo puts the client's reply into it, such
+    /// as `:2` for an `ACL DELUSER`, which the catalog could not compute.
+    pub fn batch_with_echo(self, partition: PartitionId, echo: Option<&[u8]>) -> Batch {
         let (read, change) = (codes::READ_CATALOG, codes::CHANGE_CATALOG);
         let (code, verb, subject, content): (_, &[u8], Vec<u8>, &[u8]) = match self {
             CatalogQuery::Get(record, known) => {
@@ -200,7 +211,8 @@ impl CatalogQuery<'_> {
             _ => (0, &b""[..], 3),
         };
         let limit = (limit as u64).to_le_bytes();
-        let args = [verb, &subject, content, &limit, user].into_iter().take(len);
+        let args = [verb, &subject, content, &limit, user, echo.unwrap_or_default()];
+        let args = args.into_iter().take(if echo.is_some() { ECHO_ARGUMENT + 1 } else { len });
         batch.push(OpHead::without_keys(code, partition), args);
         batch
     }
@@ -249,12 +261,16 @@ fn change(call: &mut Call<'_>) -> CommandResult {
     let (mut catalog, digest, content) = (Catalog(call.tables), call.args.get(1), call.args.get(2));
     let mut is_done = digest.len() == DIGEST_BYTES;
     let bytes_max = call.args.get(3).try_into().map_or(0, u64::from_le_bytes) as usize;
+    let echo = call.args.get(ECHO_ARGUMENT);
     match call.args.get(0) {
         b"load" if is_done => {
             is_done = catalog.load_script(digest, content, call.args.get(4), bytes_max)
         }
         b"remember" if is_done => is_done = catalog.store_script(digest, content, false, bytes_max),
-        b"flush" => catalog.flush(),
+        b"flush" => {
+            catalog.flush();
+            is_done = !echo.is_empty();
+        }
         AUDIT => {
             audit_class(digest).into_iter().for_each(|class| catalog.add_audit(class, content))
         }
@@ -271,13 +287,14 @@ fn change(call: &mut Call<'_>) -> CommandResult {
             }
         }
         key => {
+            is_done = false;
             if let Some(record) = CatalogRecord::with_key(key) {
                 catalog.put_record(record, digest, content);
+                is_done = !echo.is_empty() && catalog.stamp(record) == RecordStamp::read(digest);
             }
-            is_done = false;
         }
     }
-    write_reply(call, is_done.then_some(b""));
+    write_reply(call, is_done.then_some(echo));
     Ok(())
 }
 

@@ -1,8 +1,9 @@
 //! Classifies commands by what a second execution would do.
 
+use quorate_commands::acl::AclCommand;
 use quorate_commands::pubsub::PubSubCall;
 use quorate_commands::scripts::ScriptCommand;
-use quorate_commands::spec::{ADMIN, NO_AUTH, Run, Spec, WRITE};
+use quorate_commands::spec::{ADMIN, NO_AUTH, Run, Spec, WRITE, full_name};
 
 /// The effect of a command beyond its own connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -11,9 +12,12 @@ pub enum CommandEffect {
     Repeatable,
     /// It may write keys, and then leaves a receipt.
     Write,
+    /// It may change users, settings, functions or scripts. It then leaves a receipt in the catalog,
+    /// unless it is queued: the receipt of a `MULTI` is logged before such a command runs.
+    Catalog,
     /// It publishes a message, which leaves no receipt.
     Publish,
-    /// It changes the cluster or a node, or needs an audit record. Neither leaves a receipt.
+    /// It acts on a node, on another server or on the cluster's layout, which leaves no receipt.
     Administration,
 }
 
@@ -25,6 +29,18 @@ impl CommandEffect {
             Run::Script(ScriptCommand::Call(_)) if spec.may_write() => CommandEffect::Write,
             Run::Script(ScriptCommand::Call(_) | ScriptCommand::Load) => CommandEffect::Repeatable,
             _ if spec.has(NO_AUTH) || spec.name == "monitor" => CommandEffect::Repeatable,
+            Run::Acl(AclCommand::SetUser | AclCommand::DeleteUsers | AclCommand::Load)
+            | Run::Script(
+                ScriptCommand::Flush
+                | ScriptCommand::LoadLibrary
+                | ScriptCommand::DeleteLibrary
+                | ScriptCommand::FlushLibraries
+                | ScriptCommand::RestoreLibraries,
+            ) => CommandEffect::Catalog,
+            Run::Node(_) if spec.is_audited() && full_name(spec).starts_with("config|") => {
+                CommandEffect::Catalog
+            }
+            Run::Data(_) if spec.has(WRITE) && !spec.has(ADMIN) => CommandEffect::Write,
             // The id of a client means another client on another node. The others could stall each node in turn.
             _ if spec.is_audited()
                 || matches!(spec.name, "kill" | "unblock" | "pause" | "debug") =>
@@ -56,13 +72,13 @@ pub fn is_transient(reply: &[u8]) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::CommandEffect::{self, Administration, Publish, Repeatable, Write};
+    use super::CommandEffect::{self, Administration, Catalog, Publish, Repeatable, Write};
     use quorate_commands::argv::ArgvBuf;
     use quorate_commands::spec;
 
     #[test]
     fn commands_are_classified() {
-        let cases: [(CommandEffect, &[&str]); 4] = [
+        let cases: [(CommandEffect, &[&str]); 5] = [
             (
                 Repeatable,
                 &[
@@ -77,23 +93,16 @@ mod tests {
                     "WATCH",
                 ],
             ),
-            (Write, &["SET", "BRPOP", "EVALSHA", "FCALL", "XREADGROUP", "GETEX", "MOVE"]),
-            (Publish, &["PUBLISH", "SPUBLISH"]),
             (
-                Administration,
-                &[
-                    "FLUSHALL",
-                    "CONFIG SET",
-                    "ACL SETUSER",
-                    "CLIENT KILL",
-                    "CLIENT PAUSE",
-                    "SHUTDOWN",
-                    "DEBUG",
-                    "MIGRATE",
-                    "FUNCTION LOAD",
-                    "SCRIPT FLUSH",
-                ],
+                Write,
+                &["SET", "BRPOP", "EVALSHA", "FCALL", "XREADGROUP", "GETEX", "MOVE", "FLUSHALL"],
             ),
+            (
+                Catalog,
+                &["CONFIG SET", "CONFIG RESET", "ACL SETUSER", "FUNCTION LOAD", "SCRIPT FLUSH"],
+            ),
+            (Publish, &["PUBLISH", "SPUBLISH"]),
+            (Administration, &["CLIENT KILL", "CLIENT PAUSE", "SHUTDOWN", "DEBUG", "MIGRATE"]),
         ];
         for (effect, commands) in cases {
             for command in commands {

@@ -10,13 +10,12 @@ use crate::recovery::APPLIED;
 use quorate_base::ids::{TableIndex, TableSet};
 use quorate_base::rules::{Rule, enabled};
 use quorate_batch::tag::{ProxySession, WindowTag};
-use quorate_commands::argv::table_index;
+use quorate_commands::argv::{Argv, table_index};
 use quorate_commands::client::{Client, ReplyMode};
 use quorate_commands::spec::{Control, Run, SELECTS_TABLE, Spec};
 use quorate_commands::transaction::Queue;
 use quorate_pubsub::TopicKind;
 use quorate_resp::encode_request;
-use quorate_scripting::call::split_answer;
 use serde_bytes::ByteBuf;
 use sha2::{Digest, Sha256};
 use std::collections::BTreeSet;
@@ -128,11 +127,12 @@ impl ProxyLink {
         WindowTag { session, epoch: id.epoch, first: id.first, stamp: id.stamp }
     }
 
-    /// Examines the request that follows `gathered` unanswered ones. Returns its reply if it must not
+    /// Examines the request that follows `gathered` unanswered ones. Returns its answer if it must not
     /// run. `EXEC` needs [`ProxyLink::replay_exec`] instead.
     pub fn on_request(
         &mut self,
         spec: &Spec,
+        argv: Argv<'_>,
         gathered: usize,
         client: &Client,
         is_queued: bool,
@@ -147,8 +147,11 @@ impl ProxyLink {
         // If `MULTI` has been rejected, a queued command would run at once.
         let is_unqueued = self.window.kind == WindowKind::Requeue && !is_queued && !is_multi;
         // After a login within the window, the receipt would be logged for the earlier user.
-        let is_foreign = (spec.may_write() || spec.is_exec())
-            && self.user.as_ref().is_none_or(|(name, _)| **name != *owner_of_receipts(client));
+        let is_foreign =
+            self.user.as_ref().is_none_or(|(name, _)| **name != *owner_of_receipts(client))
+                && (spec.may_write()
+                    || spec.is_exec()
+                    || CommandEffect::of(spec) == CommandEffect::Catalog);
         if is_unqueued || is_foreign {
             self.fail(ToProxy::Ended);
             return Some(OUT_OF_PLACE);
@@ -156,14 +159,16 @@ impl ProxyLink {
         if is_queued || !self.is_in_doubt(number) {
             return None;
         }
-        let tables = match spec.writes_other_tables() {
-            true => TableIndex::all().collect(),
-            false => TableSet::from_iter([client.table]),
+        let tables = match CommandEffect::of(spec) {
+            CommandEffect::Write => spec.named_tables(argv, client.table),
+            CommandEffect::Catalog => TableSet::from_iter([TableIndex::CATALOG]),
+            effect => {
+                let reply = unreceipted(effect)?;
+                self.replayed.insert(number);
+                return Some(reply);
+            }
         };
-        let effect = CommandEffect::of(spec);
-        let answer = self.replay(number, effect, tables)?;
-        // The lost node has published the script's messages, or nobody will.
-        Some(split_answer(answer).0)
+        self.replay(number, tables)
     }
 
     /// Returns the answer of the next request, an `EXEC` of `queue`, if its atomic part must not run.
@@ -182,10 +187,7 @@ impl ProxyLink {
             if spec.data().is_some() || spec.callee().is_some() {
                 writes |= spec.may_write();
                 // The receipt may be due in a table that is only read.
-                match spec.writes_other_tables() {
-                    true => tables = TableIndex::all().collect(),
-                    false => tables.insert(table),
-                }
+                tables = tables.union(spec.named_tables(argv, table));
             }
         }
         if !writes && self.is_in_doubt(self.next) {
@@ -194,7 +196,7 @@ impl ProxyLink {
             // A nil reply would make the client repeat them.
             return (has_steps && is_watching).then_some(IN_DOUBT);
         }
-        writes.then(|| self.replay(self.next, CommandEffect::Write, tables))?
+        writes.then(|| self.replay(self.next, tables))?
     }
 
     /// Returns the reply to a command that `EXEC` runs after its commit, if it may have run already.
@@ -207,13 +209,13 @@ impl ProxyLink {
         self.window.recovered.as_ref().is_some_and(|recovered| number < recovered.end)
     }
 
-    fn replay(&mut self, number: u64, effect: CommandEffect, tables: TableSet) -> Option<&[u8]> {
+    /// Returns the answer of a request whose receipt would be in one of `tables`, unless it may run again.
+    fn replay(&mut self, number: u64, tables: TableSet) -> Option<&[u8]> {
         let recovered = self.window.recovered.as_ref()?;
         let follows_rejection = self.unchecked <= number && enabled(Rule::RejectionsRespectDoubt);
         let answer = match recovered.answers.get(&number) {
-            _ if effect != CommandEffect::Write => unreceipted(effect)?,
             Some(answer) => answer,
-            None if !tables.iter().all(|table| recovered.proved.contains(table)) => IN_DOUBT,
+            None if !tables.is_subset(recovered.proved) => IN_DOUBT,
             // The rejected request may be the `MULTI` of a transaction that has run.
             None if follows_rejection && recovered.answers.range(number..).next().is_some() => {
                 IN_DOUBT
@@ -345,7 +347,7 @@ fn unreceipted(effect: CommandEffect) -> Option<&'static [u8]> {
     match effect {
         _ if !enabled(Rule::EffectsWithoutReceiptsAreNotRepeated) => None,
         CommandEffect::Publish => Some(NO_RECEIVERS),
-        CommandEffect::Administration => Some(IN_DOUBT),
+        CommandEffect::Administration | CommandEffect::Catalog => Some(IN_DOUBT),
         CommandEffect::Repeatable | CommandEffect::Write => None,
     }
 }

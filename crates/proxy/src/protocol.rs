@@ -130,12 +130,14 @@ impl WindowId {
 }
 
 /// A window whose requests may have run.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DoubtfulWindow {
     /// The attempt.
     pub id: WindowId,
     /// Whether the requests may write tables other than the selected one.
     pub changes_table: bool,
+    /// Whether the requests may change the catalog.
+    pub changes_catalog: bool,
     /// Whether the window is one blocking command, whose failed attempts may have receipts too.
     pub is_blocking: bool,
 }
@@ -156,7 +158,7 @@ pub struct WindowOutcome {
 impl WindowOutcome {
     /// Returns whether no write without an answer has had an effect, in any table.
     pub(crate) fn is_proved(&self) -> bool {
-        TableIndex::all().all(|table| self.proved.contains(table))
+        TableIndex::stored().all(|table| self.proved.contains(table))
     }
 }
 

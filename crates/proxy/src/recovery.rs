@@ -13,12 +13,13 @@ use quorate_batch::tag::{
 use quorate_batch::{Batch, Replies};
 use quorate_commands::Redis;
 use quorate_commands::blocked::is_nil;
+use quorate_commands::catalog::CatalogReply;
 use quorate_commands::plan::{ReplyLayout, RoutingContext};
 use quorate_commands::reply::Reply;
 use quorate_scripting::attempts::KeyedRequest;
 use quorate_scripting::call::{CallList, Notice, Notices, is_declining};
 use quorate_scripting::job::Job;
-use quorate_scripting::transaction::{notices_of, write_executed, write_merged};
+use quorate_scripting::transaction::{write_executed, write_merged};
 use quorate_store::tables::Access;
 use quorate_txn::protocol::{Mode, TxnPart, TxnRequest};
 use serde::{Deserialize, Serialize};
@@ -146,6 +147,10 @@ pub fn resolve(window: &DoubtfulWindow, lists: &[ByteBuf], mut proved: TableSet)
         };
         for (number, receipt) in receipts {
             match receipt {
+                // A compare-and-swap that has lost has no content, and has had no effect.
+                ProxyReceipt::Answer(answer) if let Some(reply) = CatalogReply::read(answer) => {
+                    found.extend(reply.content.map(|echo| (number, Some(echo))))
+                }
                 ProxyReceipt::Answer(answer) => found.push((number, Some(answer.to_vec()))),
                 ProxyReceipt::TooLarge => found.push((number, None)),
                 ProxyReceipt::Part(part) => drop(
@@ -166,16 +171,24 @@ pub fn resolve(window: &DoubtfulWindow, lists: &[ByteBuf], mut proved: TableSet)
         {
             continue;
         }
-        // An audited action is acknowledged only with its record, which the lost node had to write.
-        let is_audited = |answer: &Vec<u8>| {
-            Notices(&notices_of(answer)).any(|notice| matches!(notice, Notice::Audited(..)))
-        };
-        match answer.filter(|answer| !is_audited(answer)) {
+        match answer {
             Some(answer) => drop(answers.insert(number, answer.into())),
             None => drop(answers.entry(number).or_insert(APPLIED.to_vec().into())),
         }
     }
     WindowOutcome { end: window.id.end, answers, proved, ..WindowOutcome::default() }
+}
+
+/// Returns the notices of a recovered answer that this node must process: only the audit records.
+///
+/// The lost node may have published the messages, which must not be delivered twice. An action is
+/// acknowledged only with its record, so a duplicate is better than none.
+pub fn owed_notices(notices: &[u8]) -> Vec<u8> {
+    let mut owed = Vec::new();
+    for notice in Notices(notices).filter(|notice| matches!(notice, Notice::Audited(..))) {
+        notice.write(&mut owed);
+    }
+    owed
 }
 
 /// Returns the answer of a committed transaction, or `None` if some of its replies are missing.

@@ -491,6 +491,7 @@ impl Relay {
             let doubt = DoubtfulWindow {
                 id,
                 changes_table: plan.changes_table,
+                changes_catalog: plan.changes_catalog,
                 is_blocking: plan.is_blocking,
             };
             ToNode::Recover(doubt).write(&mut self.to_node);
@@ -503,7 +504,7 @@ impl Relay {
         {
             return self.detach();
         }
-        let proved = TableIndex::all().filter(|_| !plan.writes).collect();
+        let proved = TableIndex::stored().filter(|_| !plan.writes).collect();
         self.on_recovered(
             Box::new(WindowOutcome { end: id.end, proved, ..WindowOutcome::default() }),
             0,
@@ -523,8 +524,7 @@ impl Relay {
         if let Some(earlier) = self.recovered.take() {
             outcome.end = outcome.end.max(earlier.end);
             outcome.answers.extend(earlier.answers);
-            outcome.proved =
-                outcome.proved.iter().filter(|table| earlier.proved.contains(*table)).collect();
+            outcome.proved = outcome.proved.intersection(earlier.proved);
         }
         self.requests.refuse_overtaken(self.next, &mut outcome);
         self.epoch = self.epoch.max(floor).saturating_add(1).max(self.status.time.0);

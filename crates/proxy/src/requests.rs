@@ -5,6 +5,9 @@
 //!
 //! A command without a receipt, such as `PUBLISH`, must start within its window's lease. It therefore
 //! follows no command with keys, which could delay it.
+//!
+//! A change of the catalog is alone in its window, because it has no receipt if it changes nothing. In
+//! `FUNCTION DELETE lib`, `FUNCTION LOAD lib`, a failed deletion would be repeated after the load.
 
 use crate::effect::CommandEffect;
 use crate::protocol::{WINDOW_REQUESTS_MAX, WindowOutcome};
@@ -53,6 +56,7 @@ struct RequestInfo {
     has_other_effect: bool,
     /// Whether it may run in a table other than the one selected before it.
     changes_table: bool,
+    changes_catalog: bool,
     /// Whether it may change the user, to whom the receipts of later requests would belong.
     changes_user: bool,
     is_blocking: bool,
@@ -68,6 +72,7 @@ pub(crate) struct WindowPlan {
     pub writes: bool,
     pub has_other_effect: bool,
     pub changes_table: bool,
+    pub changes_catalog: bool,
     pub is_blocking: bool,
 }
 
@@ -128,13 +133,13 @@ impl RequestInfo {
             end: 0,
             keys: if has_keys { KeyHashes::of(spec, argv) } else { KeyHashes::default() },
             reads: has_keys && effect == CommandEffect::Repeatable,
-            // `FLUSHALL` leaves a receipt too, and must be fenced.
             writes: has_keys && effect != CommandEffect::Repeatable,
             has_other_effect: matches!(
                 effect,
-                CommandEffect::Publish | CommandEffect::Administration
+                CommandEffect::Publish | CommandEffect::Catalog | CommandEffect::Administration
             ),
             changes_table: spec.has(SELECTS_TABLE) || spec.writes_other_tables(),
+            changes_catalog: effect == CommandEffect::Catalog,
             changes_user: spec.has(NO_AUTH),
             is_blocking: spec.has(BLOCKING),
             is_queued: false,
@@ -250,21 +255,26 @@ impl Requests {
         for request in self.from(first).take(WINDOW_REQUESTS_MAX) {
             // The earlier replies must not wait for a blocking command.
             let blocks = request.is_blocking && !request.is_queued;
+            let is_alone = blocks
+                || request.changes_catalog
+                    && !request.is_queued
+                    && enabled(Rule::CatalogChangesAreAlone);
             let conflicts = request.writes
                 && !request.is_queued
                 && read.overlaps(&request.keys)
                 && enabled(Rule::WindowsEndBeforeConflictingWrites);
             let is_delayed = may_wait && request.has_other_effect && !request.is_queued;
-            if plan.end > first && (blocks || conflicts || is_delayed) {
+            if plan.end > first && (is_alone || conflicts || is_delayed) {
                 break;
             }
             may_wait |= (request.reads || request.writes) && !request.is_queued;
             plan.end += 1;
-            plan.writes |= request.writes;
+            plan.writes |= request.writes || request.changes_catalog;
             plan.has_other_effect |= request.has_other_effect;
             plan.changes_table |= request.changes_table;
+            plan.changes_catalog |= request.changes_catalog;
             plan.is_blocking = blocks;
-            if blocks || request.changes_user || (request.end - start) as usize >= WINDOW_BYTES {
+            if is_alone || request.changes_user || (request.end - start) as usize >= WINDOW_BYTES {
                 break;
             }
             if request.reads && !request.is_queued && count > 1 {

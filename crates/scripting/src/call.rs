@@ -420,7 +420,8 @@ impl Notice<'_> {
         Notice::Command(table, NoticeWords(&encoded)).write(out);
     }
 
-    pub(super) fn write(self, out: &mut Vec<u8>) {
+    /// Appends the encoded notice, for [`Notices`] to read.
+    pub fn write(self, out: &mut Vec<u8>) {
         let index;
         let (kind, subject, text) = match &self {
             Notice::Publish(channel, message) => (0, *channel, *message),

@@ -1,9 +1,11 @@
 //! The subcommands of `ACL`, and changes to the settings, which are stored with the users.
 
+use crate::actors::catalog::CatalogCaller;
 use crate::actors::messages::Accepts;
 use crate::actors::messages::bucket::ShowDenials;
 use crate::actors::messages::users::{self, Change, ChangeClient, Reload, Save};
 use crate::actors::requester::Requester;
+use crate::actors::users::NOT_CONFIRMED;
 use crate::net::credentials::random;
 use actix::Message;
 use quorate_acl::denials::DenialLog;
@@ -110,11 +112,23 @@ where
         return Err(refusal_text(&Refusal::Absent).into());
     }
     let (reply, outcome) = oneshot::channel();
-    let client = ChangeClient { period: requester.period, reply };
+    let client = ChangeClient { caller: requester.caller(), reply };
     requester.worker.router.users.do_send(order(client));
     outcome
         .await
         .map_err(|_| "UNKNOWN the node stopped during the change: it may have been applied")?
+}
+
+/// Waits until the stored users and settings are in force on all nodes.
+///
+/// # Errors
+/// The error text for a client whose change is among them.
+pub(crate) async fn await_rollout(requester: Requester<'_>) -> Result<(), CommandError> {
+    // This edit changes nothing, but reads the latest revision and awaits it like its own.
+    let (reply, outcome) = oneshot::channel();
+    let client = ChangeClient { caller: CatalogCaller::INTERNAL, reply };
+    requester.worker.router.users.do_send(Change(UsersEdit::Declare, client));
+    outcome.await.ok().and_then(Result::ok).map(drop).ok_or(NOT_CONFIRMED.into())
 }
 
 /// Changes the cluster's settings, and waits until the change is in force.

@@ -6,7 +6,7 @@
 //! a promotion, the cluster map still says `Promoting`, and the next leader runs the promotion from
 //! the start.
 
-use crate::actors::catalog::CatalogClient;
+use crate::actors::catalog::{CatalogCaller, CatalogClient};
 use crate::actors::env::NodeEnv;
 use crate::actors::messages::coordinator::{
     BeginInteractive, BeginWithin, Proceed, Start, TxnEvent,
@@ -436,13 +436,14 @@ impl LocalCluster for Performer<'_> {
                     stored.stamp.revision.saturating_add(1),
                     Some(stored.stamp.writer),
                     libraries,
+                    b"",
                 );
                 swap.await.map_err(no_catalog)?.then_some(()).ok_or(no_catalog(()))?;
             }
             let (reply, stored) = oneshot::channel();
             self.router.users.do_send(FollowPrimary(
                 Users::parse(users).unwrap_or_default(),
-                ChangeClient { period: Period::INTERNAL, reply },
+                ChangeClient { caller: CatalogCaller::INTERNAL, reply },
             ));
             stored
                 .await

@@ -5,7 +5,7 @@
 //! edit again to the revision that won.
 
 use super::MapStore;
-use crate::actors::catalog::{CatalogClient, CatalogError, IN_DOUBT, UNAVAILABLE};
+use crate::actors::catalog::{CatalogCaller, CatalogClient, CatalogError, IN_DOUBT, UNAVAILABLE};
 use crate::actors::maps;
 use crate::actors::messages::map_store::{Edit, EditError};
 use crate::actors::router::Router;
@@ -168,10 +168,11 @@ impl MapStore {
         // There are no retries, because each attempt must judge the edit by the nodes that are up
         // then.
         let period = pending.as_ref().map_or(Period::INTERNAL, |pending| pending.request.period);
-        let catalog = CatalogClient::once(router).for_client(period);
+        let catalog = CatalogClient::once(router).for_client(CatalogCaller { period, tag: None });
         let (known, text) = (self.known.revision, map.text());
         let written = async move {
-            match catalog.swap(CatalogRecord::Map, map.revision, None, text.as_bytes()).await? {
+            match catalog.swap(CatalogRecord::Map, map.revision, None, text.as_bytes(), b"").await?
+            {
                 true => ClusterMap::parse(text.as_bytes()).map(Some).ok_or(CatalogError::InDoubt),
                 false => catalog.newer(CatalogRecord::Map, known, ClusterMap::parse).await,
             }

@@ -1,13 +1,13 @@
 //! The messages that the UserStore receives from other actors.
 
 use super::bucket::SetMap;
+use crate::actors::catalog::CatalogCaller;
 use actix::Message;
 use quorate_acl::edit::UsersEdit;
 use quorate_acl::lease::UsersGossip;
 use quorate_acl::users::Users;
 use quorate_base::error::Result;
 use quorate_base::ids::NodeId;
-use quorate_cluster::presence::Period;
 use quorate_commands::CommandError;
 use tokio::sync::oneshot;
 
@@ -37,8 +37,8 @@ pub type Outcome = Result<usize, CommandError>;
 
 /// The client that waits for a change of the users.
 pub struct ChangeClient {
-    /// The period in which the client sent its request. An absence since then cancels the change.
-    pub period: Period,
+    /// The author of the change.
+    pub caller: CatalogCaller,
     /// The channel for the outcome.
     pub reply: oneshot::Sender<Outcome>,
 }

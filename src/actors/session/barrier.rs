@@ -54,6 +54,10 @@ impl Session {
         // Either wait may have outlasted a stall.
         let is_current = self.executor.pass_gate().await;
         match barrier {
+            // It starts nothing, so it must not be reported as not executed.
+            Barrier::Recovered(spec, answer) => {
+                Box::pin(self.finish_recovered(spec, &answer, out)).await?
+            }
             _ if !is_current => Reply::new(out, false).error(&*refusal_text(&Refusal::Absent)),
             _ if !may_start => Reply::new(out, false).error(NOT_STARTED),
             Barrier::Plan(plan, args) => {
@@ -172,7 +176,7 @@ impl Session {
                     command,
                     argv,
                     (self.state.client.user_name(), is_repeatable),
-                    self.executor.period(),
+                    self.requester().caller(),
                     &mut reply,
                 ))
                 .await;
@@ -222,7 +226,7 @@ impl Session {
                     command,
                     argv,
                     (self.state.client.user_name(), false),
-                    self.executor.period(),
+                    self.requester().caller(),
                     &mut reply,
                 ))
                 .await;

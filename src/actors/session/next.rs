@@ -25,6 +25,8 @@ pub(super) enum Barrier {
     Call(&'static Spec, Callee, ArgvBuf),
     /// A tracking client's `PING`, which must follow the invalidations of the client's own writes.
     Ping(&'static Spec, ArgvBuf),
+    /// The answer of a proxy's request that a lost node may have run, and that needs an audit record.
+    Recovered(&'static Spec, Vec<u8>),
 }
 
 /// The event that a deferred request waits for.

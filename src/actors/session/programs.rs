@@ -212,8 +212,7 @@ impl Session {
         let notices = &mut self.executor.programs().0.schedule.notices;
         let elements = transaction::elements(&steps, &answer, resp3, notices);
         if is_replayed {
-            // A lost node has processed the scripts' notices, or nobody will.
-            notices.clear();
+            *notices = quorate_proxy::recovery::owed_notices(notices);
         }
         self.finish_programs().await?;
         // The later commands have rounds of their own.
@@ -308,9 +307,9 @@ impl Session {
                     Err(error) => reply.error_bytes(&error),
                 }
             } else {
-                let (user, period) =
-                    ((self.state.client.user_name(), false), self.executor.period());
-                script_catalog::serve(worker, ScriptCommand::Load, argv, user, period, reply).await;
+                let (user, caller) =
+                    ((self.state.client.user_name(), false), self.requester().caller());
+                script_catalog::serve(worker, ScriptCommand::Load, argv, user, caller, reply).await;
             }
             let is_final =
                 |error: &[u8]| error.starts_with(b"ERR") || error.starts_with(b"NOSCRIPT");

@@ -2,11 +2,14 @@
 //! [`ProxyLink`] makes the decisions.
 
 use super::next::Next;
+use super::notices::process_notices;
 use super::{Session, State};
 use crate::actors::executor::{Executor, ReplyLimit, RoundTag};
 use crate::actors::worker::{ClientEntry, OutputBuffer, WorkerState};
+use crate::actors::{admin, script_catalog};
 use crate::net::listen::SocketAddr;
-use quorate_base::ids::{ClusterId, Millis, Now, PartitionId, TableIndex, TableSet};
+use quorate_base::ids::{ClusterId, Millis, Now, PartitionId, TableIndex};
+use quorate_base::rules::{Rule, enabled};
 use quorate_batch::Batch;
 use quorate_batch::tag::{FenceReply, WindowTag, decode};
 use quorate_cluster::map::MemberState;
@@ -14,13 +17,17 @@ use quorate_commands::argv::Argv;
 use quorate_commands::client::ReplyMode;
 use quorate_commands::plan::RoutingContext;
 use quorate_commands::receipts;
+use quorate_commands::reply::Reply;
+use quorate_commands::spec::{Run, Spec};
+use quorate_proxy::effect::CommandEffect;
 use quorate_proxy::link::ProxyLink;
 use quorate_proxy::protocol::{
     DoubtfulWindow, HEARTBEAT_MS, ListedNode, Membership, PROBE_NAME, ProxyStatus, ToNode, ToProxy,
     WindowHeader, WindowKind, WindowProgress,
 };
-use quorate_proxy::recovery::resolve;
+use quorate_proxy::recovery::{owed_notices, resolve};
 use quorate_scripting::attempts::Divided;
+use quorate_scripting::call::split_answer;
 use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::io;
@@ -212,7 +219,7 @@ async fn send_heartbeats(
 /// The fences of a window in the partitions of some tables.
 struct Fences {
     window: WindowTag,
-    tables: TableSet,
+    tables: Vec<TableIndex>,
     /// The partitions of the latest parts, and those that have confirmed the fence.
     asked: Vec<PartitionId>,
     done: BTreeSet<PartitionId>,
@@ -221,7 +228,7 @@ struct Fences {
 impl Divided for Fences {
     fn divide_again(&mut self, place: &RoutingContext<'_>) -> Option<Vec<(PartitionId, Batch)>> {
         let all = BTreeSet::from_iter(
-            self.tables.iter().flat_map(|table| place.slot_map.partitions_of(table).iter()),
+            self.tables.iter().flat_map(|table| place.slot_map.partitions_of(*table).iter()),
         );
         self.asked = all.difference(&self.done).copied().collect();
         Some(self.asked.iter().map(|id| (*id, receipts::fence(*id, &self.window))).collect())
@@ -312,6 +319,31 @@ impl Session {
         }
     }
 
+    /// Completes an audited command that has run on a lost node, and appends its reply.
+    ///
+    /// A change of the catalog is acknowledged only once no node uses an older copy, and the lost node
+    /// may not have waited for that.
+    pub(super) async fn finish_recovered(
+        &mut self,
+        spec: &Spec,
+        answer: &[u8],
+        out: &mut Vec<u8>,
+    ) -> io::Result<()> {
+        let ((reply, notices), requester) = (split_answer(answer), self.requester());
+        process_notices(requester, &owed_notices(notices)).await?;
+        let is_change = CommandEffect::of(spec) == CommandEffect::Catalog
+            && !reply.starts_with(b"-")
+            && enabled(Rule::RecoveredChangesAreRolledOut);
+        if is_change && matches!(spec.run, Run::Script(_)) {
+            script_catalog::end_leases(requester.worker).await;
+        } else if is_change && let Err(error) = admin::users::await_rollout(requester).await {
+            Reply::new(out, false).error(&error);
+            return Ok(());
+        }
+        out.extend_from_slice(reply);
+        Ok(())
+    }
+
     /// Fences a window that a proxy has given up, and sends its outcome.
     pub(super) async fn recover(&mut self, doubt: Box<DoubtfulWindow>) -> io::Result<()> {
         let Session { state, worker, executor, output, .. } = self;
@@ -325,11 +357,13 @@ impl Session {
         }
         pulse.is_wanted.set(true);
         let (window, slot_map) = (link.tag(&doubt.id, &state.client), &worker.setup.slot_map);
-        let is_used = |table: &TableIndex| doubt.changes_table || *table == state.client.table;
-        let tables = TableIndex::all()
-            .filter(is_used)
-            .filter(|table| !slot_map.is_eventual(*table))
-            .collect();
+        let is_used = |table: &TableIndex| match *table {
+            TableIndex::CATALOG => doubt.changes_catalog,
+            table => doubt.changes_table || table == state.client.table,
+        };
+        let used =
+            || TableIndex::stored().filter(is_used).filter(|table| !slot_map.is_eventual(*table));
+        let tables = used().collect();
         let mut fences = Fences { window, tables, asked: Vec::new(), done: BTreeSet::new() };
         let (mut lists, mut complete, mut highest_floor) = (Vec::new(), BTreeSet::new(), 0);
         let (place, begun) =
@@ -360,10 +394,10 @@ impl Session {
         let is_among = |table, ids: &BTreeSet<_>| {
             slot_map.partitions_of(table).iter().all(|id| ids.contains(&id))
         };
-        let logged = || tables.iter().filter(|table| worker.has_receipts(*table));
+        let logged = || used().filter(|table| worker.has_receipts(*table));
         let has_moved = doubt.id.layout != worker.layout.get();
         // The unused tables cannot have been written.
-        let unused = TableIndex::all().filter(|table| !is_used(table));
+        let unused = TableIndex::stored().filter(|table| !is_used(table));
         let proved = logged()
             .filter(|table| !has_moved && is_among(*table, &complete))
             .chain(unused)

@@ -3,7 +3,7 @@
 //! once the change is in force on all nodes.
 
 use super::{BACK_DOOR, UserStore, has_back_door, is_open};
-use crate::actors::catalog::{CatalogClient, CatalogError};
+use crate::actors::catalog::{CatalogCaller, CatalogClient, CatalogError};
 use crate::actors::messages::users::{Change, ChangeClient, FollowPrimary, Outcome, Reload, Save};
 use actix::fut::{ActorFutureExt, WrapFuture};
 use actix::{AsyncContext, Context, Handler};
@@ -12,9 +12,9 @@ use quorate_acl::lease::Rollout;
 use quorate_acl::users::Users;
 use quorate_base::error::Error;
 use quorate_base::ids::NodeId;
-use quorate_cluster::presence::Period;
 use quorate_commands::CommandError;
 use quorate_commands::catalog::CatalogRecord;
+use quorate_commands::reply::Reply;
 use quorate_config::Config;
 use quorate_wal::{NodeDisk, private};
 use std::collections::VecDeque;
@@ -26,7 +26,7 @@ use tokio::time::Instant;
 /// The timeout for writing a change to the catalog, and again for its rollout to the nodes.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(6);
 
-const NOT_CONFIRMED: &str =
+pub(crate) const NOT_CONFIRMED: &str =
     "UNKNOWN the change is stored, but a majority of the nodes has not confirmed it";
 const UNPROTECTED: &str = "ERR this change would allow administration without a password beyond \
      loopback: keep a password, or set `insecure` on a trusted network";
@@ -82,8 +82,13 @@ impl Attempt {
             if has_back_door(&self.config, self.node, &after) {
                 return Err(format!("ERR clients would need a password, {BACK_DOOR}").into());
             }
-            let text = after.text();
-            let swap = self.catalog.swap(CatalogRecord::Users, revision.number, None, &text.0);
+            let (text, mut answer) = (after.text(), Vec::new());
+            match edit {
+                UsersEdit::Delete(_) => Reply::new(&mut answer, false).count(deleted),
+                _ => Reply::new(&mut answer, false).ok(),
+            }
+            let swap =
+                self.catalog.swap(CatalogRecord::Users, revision.number, None, &text.0, &answer);
             if swap.await? {
                 return Ok((after, deleted));
             }
@@ -98,7 +103,8 @@ impl UserStore {
     pub(super) fn declare(&mut self, ctx: &mut Context<Self>) {
         if self.declared.is_some() && self.is_formed && !self.changes.is_busy && self.is_confirmed()
         {
-            let client = ChangeClient { period: Period::INTERNAL, reply: oneshot::channel().0 };
+            let client =
+                ChangeClient { caller: CatalogCaller::INTERNAL, reply: oneshot::channel().0 };
             self.handle(Change(UsersEdit::Declare, client), ctx);
         }
     }
@@ -108,12 +114,12 @@ impl UserStore {
         let Some((Change(edit, client), until)) = self.changes.waiting.pop_front() else {
             return;
         };
-        let ChangeClient { period, reply: client } = client;
+        let ChangeClient { caller, reply: client } = client;
         self.changes.is_busy = true;
         let is_protected = self.is_exposed && !is_open(&self.config, self.node, &self.effective);
         let config = self.config.clone();
         let attempt = Attempt {
-            catalog: CatalogClient::until(&router, until).for_client(period),
+            catalog: CatalogClient::until(&router, until).for_client(caller),
             node: self.node,
             config,
             is_protected,

@@ -59,10 +59,7 @@ fn converse(cluster: &Cluster, node: u16, request: &str, is_fenced: bool) {
     client.send(request);
     cluster.advance(ms(100));
     if is_fenced {
-        send(
-            &mut client,
-            ToNode::Recover(DoubtfulWindow { id, changes_table: false, is_blocking: false }),
-        );
+        send(&mut client, ToNode::Recover(DoubtfulWindow { id, ..DoubtfulWindow::default() }));
         cluster.advance(ms(100));
     }
 }
@@ -365,12 +362,9 @@ fn request_that_the_proxy_has_given_up_never_runs() {
 /// The request reaches its node after the client has had its reply, and has sent a later write.
 #[test]
 fn request_that_cannot_be_fenced_never_starts_after_its_reply() {
-    let cases = [
-        ("SET n stale", "-UNKNOWN", "GET n", "nil"),
-        ("ACL SETUSER late", "-UNKNOWN", "ACL GETUSER late", "nil"),
-        ("PUBLISH news x", "0", "PING", "PONG"),
-    ];
-    for (index, (request, reply, check, expected)) in (0..).zip(cases) {
+    let cases =
+        [("SET n stale", "-UNKNOWN", "GET n", "nil"), ("PUBLISH news x", "0", "PING", "PONG")];
+    for (index, (request, reply, check, expected)) in [0, 2].into_iter().zip(cases) {
         let setup = || Setup::elastic().with("tables: [{ index: 2, mode: eventual }]");
         for (is_reset, setup) in [
             (false, setup().detects(Rule::WindowsHaveLeases)),
@@ -575,17 +569,155 @@ fn repeated_command_does_not_see_a_later_write_of_its_pipeline() {
     }
 }
 
+const LIBRARY: &str = "#!lua name=lib\nredis.register_function('f', function() return 1 end)";
+
+#[test]
+fn flushes_and_swaps_run_once_and_return_their_replies() {
+    let script = "EVAL return(redis.call('flushdb')) 0";
+    let requests: [(&[&str], &str); 5] = [
+        (&["FLUSHDB"], "OK"),
+        (&["FLUSHALL"], "OK"),
+        (&["SWAPDB 0 1"], "OK"),
+        (&[script], "OK"),
+        (&["MULTI", script, "EXEC"], "OK QUEUED [OK]"),
+    ];
+    for partitions in ["partitions: 1", "partitions: 3"] {
+        Setup::new().with(partitions).run(|cluster| {
+            cluster.start_proxy(&[1]);
+            let mut client = cluster.connect_to_proxy();
+            for (lines, expected) in requests {
+                assert_eq!(client.call("SET old 1"), "OK");
+                cluster.hold_replies(node_of(&mut client));
+                client.send_all(lines);
+                assert_eq!(client.reply_within(ms(300)), None);
+                assert_eq!(cluster.call(2, "SET later 1"), "OK");
+                assert_eq!(replies(&mut client, lines.len()), expected);
+                assert_eq!(client.call("MGET old later"), r#"[nil "1"]"#, "{lines:?}");
+                cluster.heal();
+            }
+        });
+    }
+}
+
+/// Node 1 is killed with the flush stored, but not its record.
+#[test]
+fn recovered_flush_has_an_audit_record() {
+    for line in ["FLUSHDB", "EVAL return(redis.call('flushdb')) 0"] {
+        setup().run(|cluster| {
+            let mut client = begin(cluster);
+            assert_eq!(client.call("SET old 1"), "OK");
+            let records = || cluster.call(2, "CLUSTER AUDIT").matches("flushdb").count();
+            send_unanswered(cluster, &mut client, &[line]);
+            let before = records();
+            cluster.kill(1);
+            assert_eq!(client.reply(), "OK");
+            assert_eq!(records(), before + 1);
+        });
+    }
+}
+
+/// Another client undoes each change before the failover, so a repetition would show.
+#[test]
+fn changes_of_the_catalog_run_once_and_return_their_replies() {
+    let sha = "e0e1f9fabfc9d4800c877a703b823ac0578ff8db";
+    let stories: [(&[&str], &str, &[&str], &str, &str); 5] = [
+        (&["ACL", "SETUSER", "bob"], "OK", &["ACL", "DELUSER", "bob"], "ACL GETUSER bob", "nil"),
+        (
+            &["ACL", "DELUSER", "ann", "eve"],
+            "1",
+            &["ACL", "SETUSER", "ann"],
+            "ACL DELUSER ann",
+            "1",
+        ),
+        (
+            &["CONFIG", "SET", "slowlog-max-len", "7"],
+            "OK",
+            &["CONFIG", "SET", "slowlog-max-len", "8"],
+            "CONFIG GET slowlog-max-len",
+            r#"["slowlog-max-len" "8"]"#,
+        ),
+        (&["FUNCTION", "LOAD", LIBRARY], "\"lib\"", &["FUNCTION", "FLUSH"], "FUNCTION LIST", "[]"),
+        (
+            &["SCRIPT", "FLUSH"],
+            "OK",
+            &["SCRIPT", "LOAD", "return 1"],
+            &format!("EVALSHA {sha} 0"),
+            "1",
+        ),
+    ];
+    for (change, reply, undo, query, state) in stories {
+        setup().run(|cluster| {
+            let (mut client, mut other) = (begin(cluster), cluster.connect(2));
+            assert_eq!(other.call("ACL SETUSER ann"), "OK");
+            cluster.hold_replies(1);
+            client.send_words(change);
+            assert_eq!(client.reply_within(ms(200)), None);
+            other.send_words(undo);
+            assert!(!other.reply().starts_with('-'));
+            cluster.kill(1);
+            assert_eq!(client.reply(), reply);
+            assert_eq!(client.call(query), state);
+        });
+    }
+}
+
+/// The deletion finds no user, so it leaves no receipt.
+#[test]
+fn empty_change_of_the_catalog_is_not_repeated_after_a_later_one() {
+    setup().detects(Rule::CatalogChangesAreAlone).run(|cluster| {
+        let mut client = begin(cluster);
+        send_unanswered(cluster, &mut client, &["ACL DELUSER bob", "ACL SETUSER bob"]);
+        cluster.kill(1);
+        assert_eq!(replies(&mut client, 2), "0 OK");
+        assert_ne!(client.call("ACL GETUSER bob"), "nil");
+    });
+}
+
+/// Node 5 learns nothing of the change, so it must have lost its lease when the client gets the reply.
+#[test]
+fn recovered_change_is_in_force_on_all_nodes() {
+    let setup = setup().nodes(5).detects(Rule::RecoveredChangesAreRolledOut);
+    setup.ignoring_absences().run(|cluster| {
+        let (mut client, mut admin) = (begin(cluster), cluster.connect(2));
+        assert_eq!(admin.call("ACL SETUSER default -shutdown"), "OK");
+        assert_eq!(admin.call("ACL SETUSER ann on >secret +echo"), "OK");
+        let mut ann = cluster.connect(5);
+        assert_eq!(ann.call("AUTH ann secret"), "OK");
+        cluster.isolate(&[5]);
+        client.send("ACL SETUSER ann -echo");
+        assert_eq!(client.reply_within(ms(50)), None);
+        cluster.kill(1);
+        assert_eq!(client.reply(), "OK");
+        ann.send("ECHO stale");
+        assert_ne!(ann.reply_within(ms(10)).as_deref(), Some("\"stale\""));
+        cluster.heal();
+    });
+}
+
+/// Table 1 has no log, but the commands do not use it.
+#[test]
+fn copy_and_move_that_have_not_run_are_repeated() {
+    Setup::elastic().with("tables: [{ index: 1, replicas: 1, durability: none }]").run(|cluster| {
+        let mut client = begin(cluster);
+        assert_eq!(client.call("SET a 1"), "OK");
+        cluster.pause(1);
+        client.send_all(&["COPY a b", "MOVE a 2"]);
+        assert_eq!(client.reply_within(ms(50)), None);
+        cluster.kill(1);
+        cluster.resume(1);
+        assert_eq!(replies(&mut client, 2), "1 1");
+    });
+}
+
 #[test]
 fn commands_without_receipts_are_not_repeated() {
     setup().detects(Rule::EffectsWithoutReceiptsAreNotRepeated).run(|cluster| {
         let (mut client, mut subscriber) = (begin(cluster), cluster.connect(2));
         subscriber.call("SUBSCRIBE news");
-        send_unanswered(cluster, &mut client, &["PUBLISH news x", "FLUSHALL"]);
-        assert_eq!(cluster.call(2, "SET later 1"), "OK");
+        send_unanswered(cluster, &mut client, &["PUBLISH news x", "CLIENT KILL ID 99999"]);
         cluster.kill(1);
         assert_eq!(client.reply(), "0");
         assert!(client.reply().starts_with("-UNKNOWN"));
-        assert_eq!(client.call("GET later"), "\"1\"");
         assert_eq!(std::iter::from_fn(|| subscriber.reply_within(ms(100))).count(), 1);
     });
 }
@@ -793,10 +925,7 @@ fn forged_windows_harm_nobody() {
         }
         let (mut client, id) = (cluster.connect(1), forged[1].0);
         send(&mut client, ToNode::Hello { client: None });
-        send(
-            &mut client,
-            ToNode::Recover(DoubtfulWindow { id, changes_table: false, is_blocking: false }),
-        );
+        send(&mut client, ToNode::Recover(DoubtfulWindow { id, ..DoubtfulWindow::default() }));
         cluster.advance(seconds(1));
         assert_eq!(cluster.call(1, "GET n"), "nil");
         assert_eq!(cluster.metric(1, "receipt_bytes"), 0);

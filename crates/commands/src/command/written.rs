@@ -21,6 +21,21 @@ pub struct WrittenTables {
     reported: TableSet,
 }
 
+impl Spec {
+    /// Returns the `selected` table, and the others that a command names. For `MOVE key 3`, that is
+    /// table 3, and for `FLUSHALL` every client table.
+    pub fn named_tables(&self, argv: Argv<'_>, selected: TableIndex) -> TableSet {
+        let first_table_argument = match self.table_scope() {
+            Some(TableScope::AllTables) => return TableIndex::all().collect(),
+            Some(TableScope::Two) => 1,
+            _ if self.other_table.is_some() => self.keys.count(argv.len()) + 1,
+            _ => return TableSet::from_iter([selected]),
+        };
+        let named = argv.from(first_table_argument).filter_map(|arg| table_index(arg).ok());
+        named.chain([selected]).collect()
+    }
+}
+
 impl WrittenTables {
     /// Records a write to `table`.
     #[inline]
@@ -33,17 +48,7 @@ impl WrittenTables {
         if spec.flags & WRITE == 0 && !matches!(spec.run, Run::Script(ScriptCommand::Call(_))) {
             return;
         }
-        self.insert(selected);
-        let first_table_argument = match spec.table_scope() {
-            Some(TableScope::AllTables) => {
-                return TableIndex::all().for_each(|table| self.insert(table));
-            }
-            Some(TableScope::Two) => 1,
-            _ if spec.other_table.is_some() => spec.keys.count(argv.len()) + 1,
-            _ => return,
-        };
-        let named = argv.from(first_table_argument).filter_map(|arg| table_index(arg).ok());
-        named.for_each(|table| self.insert(table));
+        self.recent = self.recent.union(spec.named_tables(argv, selected));
     }
 
     /// Returns the guarantee that all writes since the previous call meet. Without such writes, it

@@ -155,7 +155,7 @@ impl Source {
     /// Fails if a slot has no primary, because the keys of that slot would be missed.
     pub(super) fn shards(&self) -> Result<Vec<Shard>, Failure> {
         if !self.server()?.is_cluster {
-            let slots = Vec::from([0..=SLOTS as u16 - 1]);
+            let slots = vec![std::ops::RangeInclusive::new(0, SLOTS as u16 - 1)];
             return Ok(vec![Shard { primary: self.clone(), slots }]);
         }
         let reply = call(&mut self.link(DESCRIBE_TIMEOUT)?, &["CLUSTER", "SLOTS"]);
