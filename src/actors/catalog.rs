@@ -27,10 +27,11 @@ use actix::{Actor, AsyncContext, Context};
 use futures::future::LocalBoxFuture;
 use quorate_base::error::Error;
 use quorate_base::ids::PartitionId;
+use quorate_batch::refusal::Refusal;
 use quorate_batch::{Batch, OpResult, Replies};
 use quorate_cluster::presence::Period;
-use quorate_commands::CommandError;
 use quorate_commands::catalog::{CatalogQuery, CatalogRecord, CatalogReply, RecordStamp};
+use quorate_commands::{CommandError, refusal_text};
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -79,14 +80,16 @@ impl From<CatalogError> for CommandError {
 pub struct CatalogCaller {
     /// The period in which the client sent its command. An absence since then cancels the change.
     pub period: Period,
-    /// The identity of a proxy's command, under which the change logs its receipt.
+    /// The identity of a proxy's command, by which a fence rejects the change.
     pub(crate) tag: Option<RoundTag>,
+    /// Whether the change is a whole request, whose reply a proxy must be able to recover.
+    pub needs_receipt: bool,
 }
 
 impl CatalogCaller {
     /// The node itself.
     pub(super) const INTERNAL: CatalogCaller =
-        CatalogCaller { period: Period::INTERNAL, tag: None };
+        CatalogCaller { period: Period::INTERNAL, tag: None, needs_receipt: false };
 
     /// Encodes a request. If it is a change that succeeds, the client's reply will be `answer`.
     pub(super) fn batch(
@@ -97,7 +100,7 @@ impl CatalogCaller {
     ) -> Batch {
         let is_change = matches!(query, CatalogQuery::Put(..) | CatalogQuery::Flush);
         let Some(tag) = self.tag.filter(|_| is_change) else { return query.batch(catalog) };
-        let mut batch = query.batch_with_echo(catalog, Some(answer));
+        let mut batch = query.batch_with_echo(catalog, self.needs_receipt.then_some(answer));
         tag.tag_batch(&mut batch, &[0]);
         batch
     }
@@ -220,7 +223,8 @@ impl CatalogClient {
                 Err(CatalogError::InDoubt)
             }
             OpResult::Answered([b'-', text @ ..])
-                if !RETRYABLE.iter().any(|code| text.starts_with(code)) =>
+                if !RETRYABLE.iter().any(|code| text.starts_with(code))
+                    || text.starts_with(refusal_text(&Refusal::Fenced).as_bytes()) =>
             {
                 Err(CatalogError::Refused(text.trim_ascii_end().to_vec().into()))
             }

@@ -10,6 +10,7 @@ use futures::future::try_join_all;
 use quorate_acl::guard::Guard;
 use quorate_cluster::presence::Period;
 use quorate_commands::client::Client;
+use quorate_proxy::effect::CommandEffect;
 use std::future::poll_fn;
 use std::io;
 use std::rc::Rc;
@@ -29,14 +30,16 @@ pub(super) struct Requester<'a> {
     pub entry: &'a ClientEntry,
     /// The period in which the client sent the command.
     pub period: Period,
-    /// The identity of the command, if it is a proxy's change of the catalog.
+    /// The identity of the command, if it comes through a proxy.
     pub tag: Option<&'a RoundTag>,
 }
 
 impl Requester<'_> {
     /// Returns the client as the author of a change to the catalog.
     pub(super) fn caller(self) -> CatalogCaller {
-        CatalogCaller { period: self.period, tag: self.tag.copied() }
+        // Within a `MULTI`, the last command is `EXEC`, whose receipt has been logged already.
+        let needs_receipt = self.client.last.map(CommandEffect::of) == Some(CommandEffect::Catalog);
+        CatalogCaller { period: self.period, tag: self.tag.copied(), needs_receipt }
     }
 
     /// Waits until the command may start. Returns false if it is from before an absence of this node.

@@ -72,7 +72,6 @@ use quorate_commands::round_access::RoundAccess;
 use quorate_commands::transaction::{Queue, WatchedKeys};
 use quorate_config::Encryption;
 use quorate_console::audit::PendingActions;
-use quorate_proxy::effect::CommandEffect;
 use quorate_sys::process::send_queue_bytes;
 use quorate_transport::stream::{Reader, Stream};
 use std::future::poll_fn;
@@ -276,10 +275,7 @@ impl Session {
 
     fn requester(&self) -> Requester<'_> {
         let Session { worker, entry, state: State { client, guard, .. }, .. } = self;
-        // Within a `MULTI`, the last command is `EXEC`, whose receipt has been logged already.
-        let changes_catalog =
-            |_: &_| client.last.map(CommandEffect::of) == Some(CommandEffect::Catalog);
-        let tag = self.executor.tag.as_deref().filter(changes_catalog);
+        let tag = self.executor.tag.as_deref();
         Requester { worker, client, guard, entry, period: self.executor.period(), tag }
     }
 

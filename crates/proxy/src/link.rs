@@ -16,6 +16,7 @@ use quorate_commands::spec::{Control, Run, SELECTS_TABLE, Spec};
 use quorate_commands::transaction::Queue;
 use quorate_pubsub::TopicKind;
 use quorate_resp::encode_request;
+use quorate_scripting::call::split_answer;
 use serde_bytes::ByteBuf;
 use sha2::{Digest, Sha256};
 use std::collections::BTreeSet;
@@ -127,7 +128,7 @@ impl ProxyLink {
         WindowTag { session, epoch: id.epoch, first: id.first, stamp: id.stamp }
     }
 
-    /// Examines the request that follows `gathered` unanswered ones. Returns its answer if it must not
+    /// Examines the request that follows `gathered` unanswered ones. Returns its reply if it must not
     /// run. `EXEC` needs [`ProxyLink::replay_exec`] instead.
     pub fn on_request(
         &mut self,
@@ -168,7 +169,8 @@ impl ProxyLink {
                 return Some(reply);
             }
         };
-        self.replay(number, tables)
+        // The lost node has published the script's messages, or nobody will.
+        Some(split_answer(self.replay(number, tables)?).0)
     }
 
     /// Returns the answer of the next request, an `EXEC` of `queue`, if its atomic part must not run.

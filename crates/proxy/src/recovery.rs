@@ -19,7 +19,7 @@ use quorate_commands::reply::Reply;
 use quorate_scripting::attempts::KeyedRequest;
 use quorate_scripting::call::{CallList, Notice, Notices, is_declining};
 use quorate_scripting::job::Job;
-use quorate_scripting::transaction::{write_executed, write_merged};
+use quorate_scripting::transaction::{notices_of, write_executed, write_merged};
 use quorate_store::tables::Access;
 use quorate_txn::protocol::{Mode, TxnPart, TxnRequest};
 use serde::{Deserialize, Serialize};
@@ -179,16 +179,20 @@ pub fn resolve(window: &DoubtfulWindow, lists: &[ByteBuf], mut proved: TableSet)
     WindowOutcome { end: window.id.end, answers, proved, ..WindowOutcome::default() }
 }
 
-/// Returns the notices of a recovered answer that this node must process: only the audit records.
+/// Returns the encoded audit notices of the scripts among a window's answers, such as for a `FLUSHDB`.
 ///
-/// The lost node may have published the messages, which must not be delivered twice. An action is
-/// acknowledged only with its record, so a duplicate is better than none.
-pub fn owed_notices(notices: &[u8]) -> Vec<u8> {
-    let mut owed = Vec::new();
-    for notice in Notices(notices).filter(|notice| matches!(notice, Notice::Audited(..))) {
-        notice.write(&mut owed);
+/// An action is acknowledged only with its record, which the lost node may not have written. Other notices
+/// are not processed again, because a message must not be published twice.
+pub fn audit_notices(outcome: &WindowOutcome) -> Vec<u8> {
+    let mut audited = Vec::new();
+    for answer in outcome.answers.values() {
+        for notice in Notices(&notices_of(answer)) {
+            if matches!(notice, Notice::Audited(..)) {
+                notice.write(&mut audited);
+            }
+        }
     }
-    owed
+    audited
 }
 
 /// Returns the answer of a committed transaction, or `None` if some of its replies are missing.

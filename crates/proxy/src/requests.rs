@@ -6,8 +6,9 @@
 //! A command without a receipt, such as `PUBLISH`, must start within its window's lease. It therefore
 //! follows no command with keys, which could delay it.
 //!
-//! A change of the catalog is alone in its window, because it has no receipt if it changes nothing. In
-//! `FUNCTION DELETE lib`, `FUNCTION LOAD lib`, a failed deletion would be repeated after the load.
+//! A flush, a swap of tables and a change of the catalog are each alone in their window. They name no keys, so a
+//! failover could not keep their order. In `ACL DELUSER bob`, `ACL SETUSER bob`, a deletion that found no user has no
+//! receipt, and would be repeated after the creation.
 
 use crate::effect::CommandEffect;
 use crate::protocol::{WINDOW_REQUESTS_MAX, WindowOutcome};
@@ -57,6 +58,8 @@ struct RequestInfo {
     /// Whether it may run in a table other than the one selected before it.
     changes_table: bool,
     changes_catalog: bool,
+    /// Whether it needs a window of its own.
+    is_alone: bool,
     /// Whether it may change the user, to whom the receipts of later requests would belong.
     changes_user: bool,
     is_blocking: bool,
@@ -140,6 +143,8 @@ impl RequestInfo {
             ),
             changes_table: spec.has(SELECTS_TABLE) || spec.writes_other_tables(),
             changes_catalog: effect == CommandEffect::Catalog,
+            is_alone: spec.is_audited()
+                && matches!(effect, CommandEffect::Write | CommandEffect::Catalog),
             changes_user: spec.has(NO_AUTH),
             is_blocking: spec.has(BLOCKING),
             is_queued: false,
@@ -153,6 +158,8 @@ impl RequestInfo {
         self.writes |= other.writes;
         self.has_other_effect |= other.has_other_effect;
         self.changes_table |= other.changes_table;
+        self.changes_catalog |= other.changes_catalog;
+        self.is_alone |= other.is_alone;
         self.changes_user |= other.changes_user;
     }
 }
@@ -256,9 +263,7 @@ impl Requests {
             // The earlier replies must not wait for a blocking command.
             let blocks = request.is_blocking && !request.is_queued;
             let is_alone = blocks
-                || request.changes_catalog
-                    && !request.is_queued
-                    && enabled(Rule::CatalogChangesAreAlone);
+                || request.is_alone && !request.is_queued && enabled(Rule::CatalogChangesAreAlone);
             let conflicts = request.writes
                 && !request.is_queued
                 && read.overlaps(&request.keys)

@@ -6,6 +6,7 @@ use crate::actors::messages::bucket::ShowDenials;
 use crate::actors::messages::users::{self, Change, ChangeClient, Reload, Save};
 use crate::actors::requester::Requester;
 use crate::actors::users::NOT_CONFIRMED;
+use crate::actors::worker::WorkerState;
 use crate::net::credentials::random;
 use actix::Message;
 use quorate_acl::denials::DenialLog;
@@ -123,11 +124,11 @@ where
 ///
 /// # Errors
 /// The error text for a client whose change is among them.
-pub(crate) async fn await_rollout(requester: Requester<'_>) -> Result<(), CommandError> {
+pub(crate) async fn await_rollout(worker: &WorkerState) -> Result<(), CommandError> {
     // This edit changes nothing, but reads the latest revision and awaits it like its own.
     let (reply, outcome) = oneshot::channel();
     let client = ChangeClient { caller: CatalogCaller::INTERNAL, reply };
-    requester.worker.router.users.do_send(Change(UsersEdit::Declare, client));
+    worker.router.users.do_send(Change(UsersEdit::Declare, client));
     outcome.await.ok().and_then(Result::ok).map(drop).ok_or(NOT_CONFIRMED.into())
 }
 

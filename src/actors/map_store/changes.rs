@@ -168,7 +168,8 @@ impl MapStore {
         // There are no retries, because each attempt must judge the edit by the nodes that are up
         // then.
         let period = pending.as_ref().map_or(Period::INTERNAL, |pending| pending.request.period);
-        let catalog = CatalogClient::once(router).for_client(CatalogCaller { period, tag: None });
+        let catalog = CatalogClient::once(router)
+            .for_client(CatalogCaller { period, ..CatalogCaller::INTERNAL });
         let (known, text) = (self.known.revision, map.text());
         let written = async move {
             match catalog.swap(CatalogRecord::Map, map.revision, None, text.as_bytes(), b"").await?

@@ -56,7 +56,7 @@ impl Session {
         match barrier {
             // It starts nothing, so it must not be reported as not executed.
             Barrier::Recovered(spec, answer) => {
-                Box::pin(self.finish_recovered(spec, &answer, out)).await?
+                Box::pin(self.finish_recovered(spec, &answer, out)).await
             }
             _ if !is_current => Reply::new(out, false).error(&*refusal_text(&Refusal::Absent)),
             _ if !may_start => Reply::new(out, false).error(NOT_STARTED),

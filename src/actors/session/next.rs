@@ -25,7 +25,7 @@ pub(super) enum Barrier {
     Call(&'static Spec, Callee, ArgvBuf),
     /// A tracking client's `PING`, which must follow the invalidations of the client's own writes.
     Ping(&'static Spec, ArgvBuf),
-    /// The answer of a proxy's request that a lost node may have run, and that needs an audit record.
+    /// The reply to a proxy's request that a lost node may have run, and that needs an audit record.
     Recovered(&'static Spec, Vec<u8>),
 }
 

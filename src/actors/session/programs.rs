@@ -212,7 +212,8 @@ impl Session {
         let notices = &mut self.executor.programs().0.schedule.notices;
         let elements = transaction::elements(&steps, &answer, resp3, notices);
         if is_replayed {
-            *notices = quorate_proxy::recovery::owed_notices(notices);
+            // A lost node has processed the scripts' notices, or nobody will.
+            notices.clear();
         }
         self.finish_programs().await?;
         // The later commands have rounds of their own.

@@ -25,9 +25,8 @@ use quorate_proxy::protocol::{
     DoubtfulWindow, HEARTBEAT_MS, ListedNode, Membership, PROBE_NAME, ProxyStatus, ToNode, ToProxy,
     WindowHeader, WindowKind, WindowProgress,
 };
-use quorate_proxy::recovery::{owed_notices, resolve};
+use quorate_proxy::recovery::{audit_notices, resolve};
 use quorate_scripting::attempts::Divided;
-use quorate_scripting::call::split_answer;
 use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::io;
@@ -323,30 +322,22 @@ impl Session {
     ///
     /// A change of the catalog is acknowledged only once no node uses an older copy, and the lost node
     /// may not have waited for that.
-    pub(super) async fn finish_recovered(
-        &mut self,
-        spec: &Spec,
-        answer: &[u8],
-        out: &mut Vec<u8>,
-    ) -> io::Result<()> {
-        let ((reply, notices), requester) = (split_answer(answer), self.requester());
-        process_notices(requester, &owed_notices(notices)).await?;
+    pub(super) async fn finish_recovered(&mut self, spec: &Spec, reply: &[u8], out: &mut Vec<u8>) {
         let is_change = CommandEffect::of(spec) == CommandEffect::Catalog
             && !reply.starts_with(b"-")
             && enabled(Rule::RecoveredChangesAreRolledOut);
         if is_change && matches!(spec.run, Run::Script(_)) {
-            script_catalog::end_leases(requester.worker).await;
-        } else if is_change && let Err(error) = admin::users::await_rollout(requester).await {
-            Reply::new(out, false).error(&error);
-            return Ok(());
+            script_catalog::end_leases(&self.worker).await;
+        } else if is_change && let Err(error) = admin::users::await_rollout(&self.worker).await {
+            return Reply::new(out, false).error(&error);
         }
+        self.update_info();
         out.extend_from_slice(reply);
-        Ok(())
     }
 
     /// Fences a window that a proxy has given up, and sends its outcome.
     pub(super) async fn recover(&mut self, doubt: Box<DoubtfulWindow>) -> io::Result<()> {
-        let Session { state, worker, executor, output, .. } = self;
+        let Session { state, worker, executor, .. } = self;
         let Some(Proxied { link, pulse, .. }) = state.proxied.as_deref_mut() else { return Ok(()) };
         if state.client.user.is_none() {
             link.fail(ToProxy::Ended);
@@ -402,10 +393,10 @@ impl Session {
             .filter(|table| !has_moved && is_among(*table, &complete))
             .chain(unused)
             .collect();
-        output.send_control(&ToProxy::Recovered {
-            outcome: Box::new(resolve(&doubt, &lists, proved)),
-            is_complete: logged().all(|table| is_among(table, &fences.done)),
-            floor: highest_floor,
-        })
+        let is_complete = logged().all(|table| is_among(table, &fences.done));
+        let outcome = Box::new(resolve(&doubt, &lists, proved));
+        // Only these answers come from the leaders. The proxy could alter those that it sends back.
+        process_notices(self.requester(), &audit_notices(&outcome)).await?;
+        self.output.send_control(&ToProxy::Recovered { outcome, is_complete, floor: highest_floor })
     }
 }

@@ -27,8 +27,6 @@ use quorate_commands::scripts::ScriptCommand;
 use quorate_commands::session;
 use quorate_commands::spec::{self, Control, PROBES, SessionFn, Spec, WRITE};
 use quorate_commands::transaction::Queue;
-use quorate_proxy::recovery::owed_notices;
-use quorate_scripting::call::split_answer;
 use quorate_scripting::schedule::may_follow_script;
 use std::ops::ControlFlow::{self, Break, Continue};
 use std::rc::Rc;
@@ -457,13 +455,12 @@ fn apply_modes(
         if let Some(answer) =
             proxied.link.on_request(spec, argv, gathered, &state.client, is_queued)
         {
-            let (text, notices) = split_answer(answer);
-            if spec.is_audited() || !owed_notices(notices).is_empty() {
+            if spec.is_audited() {
                 let actions = spec::audited(spec, argv, state.client.table);
                 state.audited.actions.extend(actions.into_iter().map(|action| (None, action)));
                 return Break(Some(Next::Run(Barrier::Recovered(spec, answer.to_vec()))));
             }
-            reply.raw(text);
+            reply.raw(answer);
             return Break(None);
         }
     }

@@ -13,7 +13,8 @@ use fastrand::Rng;
 use quorate_base::ids::Millis;
 use quorate_base::rules::use_small_limits;
 use quorate_batch::tag::encode;
-use quorate_proxy::protocol::{DoubtfulWindow, ToNode, WindowHeader, WindowId};
+use quorate_proxy::protocol::{DoubtfulWindow, ToNode, WindowHeader, WindowId, WindowOutcome};
+use quorate_scripting::call::{Notice, split_answer};
 use std::cell::Cell;
 use std::rc::Rc;
 
@@ -671,6 +672,73 @@ fn empty_change_of_the_catalog_is_not_repeated_after_a_later_one() {
         assert_eq!(replies(&mut client, 2), "0 OK");
         assert_ne!(client.call("ACL GETUSER bob"), "nil");
     });
+}
+
+/// Both commands leave a receipt only if they run. The flush must not be sent before the write has its reply,
+/// because a refused write would be repeated after it.
+#[test]
+fn flush_is_not_sent_with_an_earlier_write() {
+    setup().detects(Rule::CatalogChangesAreAlone).run(|cluster| {
+        let mut client = begin(cluster);
+        send_unanswered(cluster, &mut client, &["SET a 1", "FLUSHDB"]);
+        assert_eq!(cluster.call(2, "GET a"), "\"1\"");
+        cluster.kill(1);
+        assert_eq!(replies(&mut client, 2), "OK OK");
+        assert_eq!(client.call("GET a"), "nil");
+    });
+}
+
+#[test]
+fn forged_answer_writes_no_audit_record() {
+    setup().run(|cluster| {
+        let mut notices = Vec::new();
+        Notice::Audited(b"acl|setuser", b"forged").write(&mut notices);
+        // An answer with notices begins with the tag 3 and their length.
+        let answer =
+            [&[3][..], &(notices.len() as u32).to_le_bytes(), &notices, b"+OK\r\n"].concat();
+        assert_eq!(split_answer(&answer), (&b"+OK\r\n"[..], &notices[..]));
+        let outcome = WindowOutcome {
+            end: 2,
+            answers: [(1, answer.into())].into(),
+            ..WindowOutcome::default()
+        };
+        let (mut client, layout) = (cluster.connect(1), cluster.map(1).schema.layout());
+        let id = WindowId { nonce: 7, epoch: 5, stamp: Millis(1), first: 1, end: 2, layout };
+        send(&mut client, ToNode::Hello { client: None });
+        send(
+            &mut client,
+            ToNode::Window(WindowHeader {
+                id,
+                recovered: Some(outcome.into()),
+                ..WindowHeader::default()
+            }),
+        );
+        client.send("EVAL return(redis.call('set','k',1)) 0");
+        cluster.advance(ms(200));
+        assert_eq!(cluster.call(2, "GET k"), "nil");
+        assert!(!cluster.call(2, "CLUSTER AUDIT").contains("forged"));
+    });
+}
+
+/// The change reaches node 1 after the proxy has moved on. Without leases, only the fence stops it.
+#[test]
+fn change_of_the_catalog_that_the_proxy_has_given_up_is_never_stored() {
+    for lines in [&["ACL SETUSER bob"][..], &["MULTI", "ACL SETUSER bob", "EXEC"]] {
+        setup().without(&[Rule::WindowsHaveLeases]).run(|cluster| {
+            let mut client = begin(cluster);
+            cluster.delay_proxied_requests(1);
+            client.send_all(lines);
+            replies(&mut client, lines.len());
+            assert!(!client.call("ACL DELUSER bob").starts_with('-'));
+            cluster.heal();
+            cluster.advance(ms(300));
+            assert_eq!(client.call("ACL GETUSER bob"), "nil");
+            // The rejected change holds up no other.
+            let (mut other, begun) = (cluster.connect(1), cluster.now());
+            assert_eq!(other.call("ACL SETUSER eve"), "OK");
+            assert!(cluster.now() - begun < seconds(1));
+        });
+    }
 }
 
 /// Node 5 learns nothing of the change, so it must have lost its lease when the client gets the reply.
