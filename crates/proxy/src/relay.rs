@@ -599,8 +599,10 @@ impl Relay {
             plan = WindowPlan { end: self.next, ..WindowPlan::default() };
         }
         let stamp = Millis(self.status.time.0.saturating_add(age));
-        if self.epoch == 0 {
-            self.epoch = stamp.0.max(1);
+        // An expired fence of another client rejects old epochs. Within the reply of an `EXEC`, the rejection of
+        // a change to the catalog would reach the client, so such a window takes a current epoch.
+        if self.epoch == 0 || plan.changes_catalog {
+            self.epoch = self.epoch.max(stamp.0).max(1);
         }
         let Relay { nonce, epoch, next: first, .. } = *self;
         let id = WindowId { nonce, epoch, stamp, first, end: plan.end, layout: self.status.layout };

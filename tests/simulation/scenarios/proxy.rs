@@ -537,6 +537,34 @@ fn fence_holds_after_it_has_expired_and_older_clients_continue() {
 }
 
 #[test]
+fn expired_fence_of_another_client_rejects_no_queued_change_of_the_catalog() {
+    setup().run(|cluster| {
+        use_small_limits();
+        let mut older = begin(cluster);
+        assert_eq!(older.call("PING"), "PONG");
+        let (mut forger, layout) = (cluster.connect(1), cluster.map(1).schema.layout());
+        let epoch =
+            1000 * older.call("TIME").split('"').nth(1).unwrap().parse::<u64>().unwrap() + 2000;
+        let id = WindowId { nonce: 8, epoch, stamp: Millis(1), first: 1, end: 2, layout };
+        send(&mut forger, ToNode::Hello { client: None });
+        send(
+            &mut forger,
+            ToNode::Recover(DoubtfulWindow {
+                id,
+                changes_catalog: true,
+                ..DoubtfulWindow::default()
+            }),
+        );
+        cluster.advance(seconds(68));
+        cluster.wait_for("the fence expires", TIMEOUT, || {
+            cluster.call(1, "INCR tick");
+            (cluster.metric(1, "receipt_bytes") == 0).then_some(())
+        });
+        assert_eq!(older.pipeline(&["MULTI", "ACL SETUSER bob", "EXEC"])[2], "[OK]");
+    });
+}
+
+#[test]
 fn write_that_waits_for_a_lock_is_fenced_too() {
     setup().detects(Rule::LockWaitersCheckTheFence).run(|cluster| {
         let mut client = begin(cluster);
