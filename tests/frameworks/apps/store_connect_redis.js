@@ -3,7 +3,8 @@
 const assert = require("node:assert");
 const { once } = require("node:events");
 const { promisify } = require("node:util");
-const { RedisStore } = require("connect-redis");
+// The package exports only to `import`, which does not search NODE_PATH.
+const { RedisStore } = require(`${process.env.NODE_PATH}/connect-redis/dist/connect-redis.js`);
 const express = require("express");
 const session = require("express-session");
 const { atEveryNode, byNode, main, nodeRedis, note } = require("./common");
