@@ -232,6 +232,9 @@ pub struct Client {
     /// The requests that start each connection.
     setup: Vec<Request>,
     connection: Option<Connection>,
+    /// The time of the last request, if it has failed with an error. A proxy that reaches no node closes the
+    /// connection after such an error, which the client notices only with its next request.
+    refused_at: Option<Instant>,
     /// The logical time at which the current connection was set up.
     established: u64,
     created: Instant,
@@ -252,6 +255,7 @@ impl Client {
             context: context.clone(),
             setup: Vec::new(),
             connection: None,
+            refused_at: None,
             established: 0,
             created: Instant::now(),
             burst: 0,
@@ -424,7 +428,10 @@ impl Client {
                     let is_visible =
                         self.node == CLIENTS && broken.is_some() && self.connection.is_some();
                     ensure!(
-                        !is_visible || !self.context.must_hide_failures(CLIENTS, sent),
+                        !is_visible
+                            || !self
+                                .context
+                                .must_hide_failures(CLIENTS, self.refused_at.unwrap_or(sent)),
                         "invisible failover",
                         "{}: the proxy has closed the connection",
                         self.name
@@ -435,6 +442,8 @@ impl Client {
                     Outcome::Lost
                 }
             };
+            let is_refused = self.connection.is_some() && !matches!(outcome, Outcome::Answered(_));
+            self.refused_at = is_refused.then_some(sent);
             if is_counted {
                 count_request(matches!(outcome, Outcome::Answered(_)));
             }

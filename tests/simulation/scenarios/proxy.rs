@@ -649,7 +649,9 @@ fn recovered_flush_has_an_audit_record() {
 #[test]
 fn changes_of_the_catalog_run_once_and_return_their_replies() {
     let sha = "e0e1f9fabfc9d4800c877a703b823ac0578ff8db";
-    let stories: [(&[&str], &str, &[&str], &str, &str); 5] = [
+    // The change and its reply, the undoing, and a query with its reply.
+    type Story<'a> = (&'a [&'a str], &'a str, &'a [&'a str], &'a str, &'a str);
+    let stories: [Story<'_>; 5] = [
         (&["ACL", "SETUSER", "bob"], "OK", &["ACL", "DELUSER", "bob"], "ACL GETUSER bob", "nil"),
         (
             &["ACL", "DELUSER", "ann", "eve"],
