@@ -651,9 +651,11 @@ mod tests {
     fn size_classes_match_mimalloc() {
         use mimalloc::sys::{mi_free, mi_malloc, mi_usable_size};
         for len in (9_usize..9_000).chain((1..60).map(|n| n * 8_111)) {
+            // Above 80 KiB, mimalloc has finer classes than ours, so only a block of our size must be exact.
+            let requested = if len > 80 << 10 { class(len) } else { len.next_multiple_of(8) };
             // SAFETY: the block comes from mimalloc, and is freed once after its last use.
             let usable = unsafe {
-                let block = mi_malloc(len.next_multiple_of(8));
+                let block = mi_malloc(requested);
                 let usable = mi_usable_size(block);
                 mi_free(block);
                 usable

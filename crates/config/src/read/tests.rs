@@ -80,7 +80,7 @@ fn errors_give_location_and_remedy() {
         ("cluster: [".into(), "c.yaml:1:10: unclosed bracket '['"),
         (
             "cluster: x\ncluster: y".into(),
-            "c.yaml:2:1: duplicate mapping key: cluster not allowed here",
+            "c.yaml:2:1: duplicate mapping key `cluster` is not allowed here",
         ),
         (
             "cluster: x\n---\ncluster: y".into(),
