@@ -113,6 +113,7 @@ pub mod sentinel;
 pub mod session;
 pub mod snapshot_store;
 pub mod submission;
+mod tags;
 pub mod thread;
 pub mod time_slice;
 pub mod users;

@@ -17,8 +17,8 @@
 //! A node needs the users and the map even before it can reach the catalog, so it keeps both on
 //! disk ([`DurableCopy`]).
 
-use crate::actors::executor::RoundTag;
 use crate::actors::router::Router;
+use crate::actors::tags::CatalogCaller;
 use crate::actors::thread::Thread;
 use crate::actors::wal_writer::Stop;
 use crate::net::credentials::random;
@@ -26,10 +26,8 @@ use actix::fut::{ActorFutureExt, wrap_future};
 use actix::{Actor, AsyncContext, Context};
 use futures::future::LocalBoxFuture;
 use quorate_base::error::Error;
-use quorate_base::ids::PartitionId;
 use quorate_batch::refusal::Refusal;
-use quorate_batch::{Batch, OpResult, Replies};
-use quorate_cluster::presence::Period;
+use quorate_batch::{OpResult, Replies};
 use quorate_commands::catalog::{CatalogQuery, CatalogRecord, CatalogReply, RecordStamp};
 use quorate_commands::{CommandError, refusal_text};
 use std::pin::pin;
@@ -72,37 +70,6 @@ impl From<CatalogError> for CommandError {
             CatalogError::InDoubt => IN_DOUBT.into(),
             CatalogError::Refused(reply) => reply,
         }
-    }
-}
-
-/// The client on whose behalf the catalog is changed.
-#[derive(Clone, Copy, Debug)]
-pub struct CatalogCaller {
-    /// The period in which the client sent its command. An absence since then cancels the change.
-    pub period: Period,
-    /// The identity of a proxy's command, by which a fence rejects the change.
-    pub(crate) tag: Option<RoundTag>,
-    /// Whether the change is a whole request, whose reply a proxy must be able to recover.
-    pub needs_receipt: bool,
-}
-
-impl CatalogCaller {
-    /// The node itself.
-    pub(super) const INTERNAL: CatalogCaller =
-        CatalogCaller { period: Period::INTERNAL, tag: None, needs_receipt: false };
-
-    /// Encodes a request. If it is a change that succeeds, the client's reply will be `answer`.
-    pub(super) fn batch(
-        self,
-        query: CatalogQuery<'_>,
-        catalog: PartitionId,
-        answer: &[u8],
-    ) -> Batch {
-        let is_change = matches!(query, CatalogQuery::Put(..) | CatalogQuery::Flush);
-        let Some(tag) = self.tag.filter(|_| is_change) else { return query.batch(catalog) };
-        let mut batch = query.batch_with_echo(catalog, self.needs_receipt.then_some(answer));
-        tag.tag_batch(&mut batch, &[0]);
-        batch
     }
 }
 

@@ -16,12 +16,10 @@ mod parts;
 mod recorder;
 mod retry;
 mod script_batch;
-mod tags;
 mod under_locks;
 
 pub(super) use self::recorder::{Recorder, slowlog_args};
 pub(super) use self::retry::{execute_for_client, execute_on_leader, send};
-pub(super) use self::tags::RoundTag;
 pub(super) use self::under_locks::commit;
 
 use self::retry::Retry;
@@ -31,6 +29,7 @@ use crate::actors::messages::coordinator::{Begin, Start};
 use crate::actors::messages::execute::{Outcome, stopping};
 use crate::actors::requester::killed;
 use crate::actors::submission::{Served, Slot, Submitted};
+use crate::actors::tags::RoundTag;
 use crate::actors::worker::{ClientEntry, WorkerState};
 use quorate_base::ids::{Now, PartitionId, TableIndex, TableSet};
 use quorate_batch::admission::ClientAllowance;

@@ -3,8 +3,7 @@
 //! Most commands that wait need no socket and no buffers. They need the client's identity, and they
 //! must stop waiting when the client is killed. A [`Requester`] gives them that much of a Session.
 
-use super::catalog::CatalogCaller;
-use super::executor::RoundTag;
+use super::tags::{CatalogCaller, RoundTag};
 use super::worker::{ClientEntry, WorkerState};
 use futures::future::try_join_all;
 use quorate_acl::guard::Guard;

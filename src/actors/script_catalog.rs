@@ -1,9 +1,10 @@
 //! The `SCRIPT` and `FUNCTION` commands, and script lookup. All of them query the catalog
 //! partition.
 
-use crate::actors::catalog::{CatalogCaller, CatalogClient};
+use crate::actors::catalog::CatalogClient;
 use crate::actors::executor::execute_for_client;
 use crate::actors::messages::execute::{Execute, ReplyTo};
+use crate::actors::tags::CatalogCaller;
 use crate::actors::worker::WorkerState;
 use futures::future::join_all;
 use quorate_base::ids::Now;

@@ -1,10 +1,10 @@
 //! The subcommands of `ACL`, and changes to the settings, which are stored with the users.
 
-use crate::actors::catalog::CatalogCaller;
 use crate::actors::messages::Accepts;
 use crate::actors::messages::bucket::ShowDenials;
 use crate::actors::messages::users::{self, Change, ChangeClient, Reload, Save};
 use crate::actors::requester::Requester;
+use crate::actors::tags::CatalogCaller;
 use crate::actors::users::NOT_CONFIRMED;
 use crate::actors::worker::WorkerState;
 use crate::net::credentials::random;

@@ -6,7 +6,7 @@
 //! a promotion, the cluster map still says `Promoting`, and the next leader runs the promotion from
 //! the start.
 
-use crate::actors::catalog::{CatalogCaller, CatalogClient};
+use crate::actors::catalog::CatalogClient;
 use crate::actors::env::NodeEnv;
 use crate::actors::messages::coordinator::{
     BeginInteractive, BeginWithin, Proceed, Start, TxnEvent,
@@ -15,6 +15,7 @@ use crate::actors::messages::execute::{Execute, ReplyTo};
 use crate::actors::messages::map_store::Edit;
 use crate::actors::messages::users::{ChangeClient, FollowPrimary};
 use crate::actors::router::Router;
+use crate::actors::tags::CatalogCaller;
 use crate::net::credentials::random;
 use futures::future::LocalBoxFuture;
 use quorate_acl::users::Users;

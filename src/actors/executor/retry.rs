@@ -10,9 +10,9 @@
 //! A program that its leader has declined runs [under locks](super::under_locks), and the later
 //! operations of its batch wait for it in the same way.
 
-use super::tags::RoundTag;
 use super::under_locks::{Caller, commit};
 use crate::actors::messages::execute::{Outcome, stopping};
+use crate::actors::tags::RoundTag;
 use crate::actors::worker::WorkerState;
 use quorate_base::ids::PartitionId;
 use quorate_base::rules::{Rule, enabled};

@@ -3,10 +3,10 @@
 //! [`quorate_scripting::attempts`] makes the decisions.
 
 use super::script_batch::{self, Terms};
-use super::tags::RoundTag;
 use crate::actors::long_scripts::QUEUE_GRACE;
 use crate::actors::messages::coordinator::{Begin, Start};
 use crate::actors::messages::execute::stopping;
+use crate::actors::tags::RoundTag;
 use crate::actors::worker::{ClientEntry, ScriptTxnResult, WorkerState};
 use quorate_base::ids::{PartitionId, TableIndex, TableSet};
 use quorate_batch::machine::StateMachine;

@@ -5,10 +5,11 @@
 //! edit again to the revision that won.
 
 use super::MapStore;
-use crate::actors::catalog::{CatalogCaller, CatalogClient, CatalogError, IN_DOUBT, UNAVAILABLE};
+use crate::actors::catalog::{CatalogClient, CatalogError, IN_DOUBT, UNAVAILABLE};
 use crate::actors::maps;
 use crate::actors::messages::map_store::{Edit, EditError};
 use crate::actors::router::Router;
+use crate::actors::tags::CatalogCaller;
 use actix::fut::{ActorFutureExt, WrapFuture};
 use actix::{AsyncContext, Context, Handler};
 use quorate_base::ids::Term;

@@ -1,7 +1,7 @@
 //! The messages that the UserStore receives from other actors.
 
 use super::bucket::SetMap;
-use crate::actors::catalog::CatalogCaller;
+use crate::actors::tags::CatalogCaller;
 use actix::Message;
 use quorate_acl::edit::UsersEdit;
 use quorate_acl::lease::UsersGossip;

@@ -4,7 +4,8 @@
 use super::next::Next;
 use super::notices::process_notices;
 use super::{Session, State};
-use crate::actors::executor::{Executor, ReplyLimit, RoundTag};
+use crate::actors::executor::{Executor, ReplyLimit};
+use crate::actors::tags::RoundTag;
 use crate::actors::worker::{ClientEntry, OutputBuffer, WorkerState};
 use crate::actors::{admin, script_catalog};
 use crate::net::listen::SocketAddr;

@@ -3,8 +3,9 @@
 //! once the change is in force on all nodes.
 
 use super::{BACK_DOOR, UserStore, has_back_door, is_open};
-use crate::actors::catalog::{CatalogCaller, CatalogClient, CatalogError};
+use crate::actors::catalog::{CatalogClient, CatalogError};
 use crate::actors::messages::users::{Change, ChangeClient, FollowPrimary, Outcome, Reload, Save};
+use crate::actors::tags::CatalogCaller;
 use actix::fut::{ActorFutureExt, WrapFuture};
 use actix::{AsyncContext, Context, Handler};
 use quorate_acl::edit::{Declarations, UsersEdit};

@@ -1,10 +1,13 @@
 //! Attaches the numbers of a proxy's requests to their batches and transactions, so that the leaders
 //! log [receipts](quorate_batch::tag) for them.
 
+use quorate_base::ids::PartitionId;
 use quorate_batch::Batch;
 use quorate_batch::machine::StateMachine;
 use quorate_batch::tag::{RequestTag, TagSubject, WindowTag};
+use quorate_cluster::presence::Period;
 use quorate_commands::Redis;
+use quorate_commands::catalog::CatalogQuery;
 use quorate_proxy::recovery::{MergeRule, tag_transaction};
 use quorate_scripting::attempts::KeyedRequest;
 use quorate_scripting::call::is_call;
@@ -56,5 +59,36 @@ impl RoundTag {
         if let Some(rule) = MergeRule::of(request) {
             tag_transaction(work, &rule, self.window, self.first);
         }
+    }
+}
+
+/// The client on whose behalf the catalog is changed.
+#[derive(Clone, Copy, Debug)]
+pub struct CatalogCaller {
+    /// The period in which the client sent its command. An absence since then cancels the change.
+    pub period: Period,
+    /// The identity of a proxy's command, by which a fence rejects the change.
+    pub(crate) tag: Option<RoundTag>,
+    /// Whether the change is a whole request, whose reply a proxy must be able to recover.
+    pub needs_receipt: bool,
+}
+
+impl CatalogCaller {
+    /// The node itself.
+    pub(super) const INTERNAL: CatalogCaller =
+        CatalogCaller { period: Period::INTERNAL, tag: None, needs_receipt: false };
+
+    /// Encodes a request. If it is a change that succeeds, the client's reply will be `answer`.
+    pub(super) fn batch(
+        self,
+        query: CatalogQuery<'_>,
+        catalog: PartitionId,
+        answer: &[u8],
+    ) -> Batch {
+        let is_change = matches!(query, CatalogQuery::Put(..) | CatalogQuery::Flush);
+        let Some(tag) = self.tag.filter(|_| is_change) else { return query.batch(catalog) };
+        let mut batch = query.batch_with_echo(catalog, self.needs_receipt.then_some(answer));
+        tag.tag_batch(&mut batch, &[0]);
+        batch
     }
 }
