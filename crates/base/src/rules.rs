@@ -347,8 +347,8 @@ SealedPartitionsKeepOutcomes,
     ProxyReceiptsBelongToTheirUser,
     /// A proxy sends no write while a read of the same key is unanswered.
     WindowsEndBeforeConflictingWrites,
-    /// A proxy sends a change of the catalog in a window of its own.
-    CatalogChangesAreAlone,
+    /// A proxy sends a flush, a swap of tables or a change of the catalog in a window of its own.
+    AdministrativeWritesAreAlone,
     /// A change of the catalog that a lost node has stored is acknowledged only once it is in force.
     RecoveredChangesAreRolledOut,
     /// A proxy does not repeat a message or an administrative command that may have run.

@@ -263,7 +263,9 @@ impl Requests {
             // The earlier replies must not wait for a blocking command.
             let blocks = request.is_blocking && !request.is_queued;
             let is_alone = blocks
-                || request.is_alone && !request.is_queued && enabled(Rule::CatalogChangesAreAlone);
+                || request.is_alone
+                    && !request.is_queued
+                    && enabled(Rule::AdministrativeWritesAreAlone);
             let conflicts = request.writes
                 && !request.is_queued
                 && read.overlaps(&request.keys)

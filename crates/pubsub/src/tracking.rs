@@ -19,6 +19,7 @@
 use crate::subscribers::NameHasher;
 use foldhash::SharedSeed;
 use hashbrown::HashMap;
+use hashbrown::hash_map::EntryRef;
 use smallvec::SmallVec;
 
 /// A client's `CLIENT TRACKING` options.
@@ -88,8 +89,13 @@ impl TrackedKeys {
     /// evicts another key and returns it with its clients. These clients must receive an
     /// invalidation.
     pub fn track(&mut self, key: &[u8], client: u64, max: usize) -> Option<(Box<[u8]>, ClientIds)> {
-        let clients = self.keys.entry(key.into()).or_default();
-        self.name_bytes += if clients.is_empty() { key.len() } else { 0 };
+        let clients = match self.keys.entry_ref(key) {
+            EntryRef::Occupied(entry) => entry.into_mut(),
+            EntryRef::Vacant(entry) => {
+                self.name_bytes += key.len();
+                entry.insert_with_key(key.into(), ClientIds::new())
+            }
+        };
         if !clients.contains(&client) {
             clients.push(client);
             self.items += 1;

@@ -6,9 +6,9 @@ pub const VALUE_BYTES_MAX: usize = (512 << 20) + 8;
 
 /// Returns the allocation size for `len` bytes.
 ///
-/// The sizes are mimalloc's size classes: four per doubling, at least 16 bytes apart. Rounding up
-/// therefore costs no extra memory, and [`Item::bytes`](crate::item::Item::bytes) reports
-/// the real usage.
+/// There are four sizes per doubling, at least 16 bytes apart. Each is a size class of mimalloc, so
+/// [`Item::bytes`](crate::item::Item::bytes) reports the real usage. Up to 80 KiB mimalloc has no
+/// other classes, and rounding up costs no extra memory.
 #[inline]
 pub(crate) const fn class(len: usize) -> usize {
     let step = if len <= 128 { 16 } else { (1 << (len - 1).ilog2()) / 4 };

@@ -695,7 +695,7 @@ fn changes_of_the_catalog_run_once_and_return_their_replies() {
 /// The deletion finds no user, so it leaves no receipt.
 #[test]
 fn empty_change_of_the_catalog_is_not_repeated_after_a_later_one() {
-    setup().detects(Rule::CatalogChangesAreAlone).run(|cluster| {
+    setup().detects(Rule::AdministrativeWritesAreAlone).run(|cluster| {
         let mut client = begin(cluster);
         send_unanswered(cluster, &mut client, &["ACL DELUSER bob", "ACL SETUSER bob"]);
         cluster.kill(1);
@@ -708,7 +708,7 @@ fn empty_change_of_the_catalog_is_not_repeated_after_a_later_one() {
 /// because a refused write would be repeated after it.
 #[test]
 fn flush_is_not_sent_with_an_earlier_write() {
-    setup().detects(Rule::CatalogChangesAreAlone).run(|cluster| {
+    setup().detects(Rule::AdministrativeWritesAreAlone).run(|cluster| {
         let mut client = begin(cluster);
         send_unanswered(cluster, &mut client, &["SET a 1", "FLUSHDB"]);
         assert_eq!(cluster.call(2, "GET a"), "\"1\"");
