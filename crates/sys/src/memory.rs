@@ -8,6 +8,11 @@ use mimalloc::sys::{mi_option_purge_delay, mi_option_set_default};
 use quorate_base::meter;
 use std::alloc::{GlobalAlloc, Layout};
 
+/// The allocator. Its feature `no_thp` disables transparent huge pages for the process.
+///
+/// With huge pages, it returns only aligned ranges of 2 MiB, so a node of 256 MiB kept 30 MiB of free
+/// memory that its tables then lacked. Linux also maps returned memory again when it merges
+/// neighbouring pages, and an idle node regained half of the memory of its last burst.
 pub use mimalloc::MiMalloc as Allocator;
 
 /// The [`Allocator`] of a node, which reports each block to the [`meter`].
@@ -53,25 +58,16 @@ unsafe impl GlobalAlloc for MeteredAllocator {
     }
 }
 
-/// Makes the allocator keep freed memory for 30 seconds, and disables transparent huge pages.
+/// Makes the allocator keep freed memory for 30 seconds.
 ///
 /// The buffers of a replicated write are large and live for milliseconds. With the default delay of
 /// one second, a busy node spent up to half of its CPU time returning pages and faulting them in
 /// again.
-///
-/// With huge pages, Linux maps returned memory again when it merges neighbouring pages. An idle
-/// node then regained half of the memory of its last burst.
 pub fn keep_freed_memory() {
     const PURGE_DELAY_MS: std::ffi::c_long = 30_000;
     // SAFETY: this function only stores the number. An environment variable for the same option takes
     // precedence.
     unsafe { mi_option_set_default(mi_option_purge_delay, PURGE_DELAY_MS) }
-    // A kernel without transparent huge pages rejects the call, which is harmless.
-    // SAFETY: sets an attribute of this process, and touches no memory.
-    #[cfg(target_os = "linux")]
-    unsafe {
-        libc::prctl(libc::PR_SET_THP_DISABLE, 1, 0, 0, 0)
-    };
 }
 
 /// The interval between idle checks in milliseconds. `CHECK_INTERVAL_SCARCE_MS` applies instead
@@ -123,6 +119,28 @@ pub fn release_free_memory() {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    #[cfg(target_os = "linux")]
+    fn free_blocks_between_used_ones_are_released() {
+        let resident_kib = || {
+            let status = std::fs::read_to_string("/proc/self/status").unwrap();
+            let line = status.lines().find_map(|line| line.strip_prefix("RssAnon:")).unwrap();
+            line.trim_end_matches("kB").trim().parse::<usize>().unwrap()
+        };
+        let layout = Layout::new::<[u8; 256 << 10]>();
+        // SAFETY: each block has the size of the layout, and is freed once after its last use.
+        unsafe {
+            let blocks = Vec::from_iter((0..256).map(|_| Allocator.alloc(layout)));
+            blocks.iter().for_each(|block| block.write_bytes(1, layout.size()));
+            let before = resident_kib();
+            blocks.iter().step_by(2).for_each(|block| Allocator.dealloc(*block, layout));
+            release_free_memory();
+            let released = before.saturating_sub(resident_kib());
+            assert!(released > 24 << 10, "only {released} KiB of 32 MiB were released");
+            blocks.iter().skip(1).step_by(2).for_each(|block| Allocator.dealloc(*block, layout));
+        }
+    }
 
     #[test]
     fn memory_is_released_once_after_a_burst() {
