@@ -349,6 +349,8 @@ SealedPartitionsKeepOutcomes,
     WindowsEndBeforeConflictingWrites,
     /// A proxy sends a flush, a swap of tables or a change of the catalog in a window of its own.
     AdministrativeWritesAreAlone,
+    /// A proxy does not repeat a refused write after a later one that may have changed the same key.
+    OvertakenWritesAreRefused,
     /// A change of the catalog that a lost node has stored is acknowledged only once it is in force.
     RecoveredChangesAreRolledOut,
     /// A proxy does not repeat a message or an administrative command that may have run.

@@ -654,14 +654,6 @@ impl Spec {
         self.data().is_some() && self.has(WRITE) && self.reaches_other_tables()
     }
 
-    /// Returns whether [`Spec::keys`] gives all keys that the command accesses.
-    pub fn has_fixed_keys(&self) -> bool {
-        self.keys.first > 0
-            && !self.has(MOVABLE_KEYS)
-            && self.unnamed_keys.is_none()
-            && self.scope() == Scope::Keys
-    }
-
     /// Returns the tables of a keyless command that goes to all their partitions.
     pub(crate) fn table_scope(&self) -> Option<TableScope> {
         let Split::AllPartitions { over, .. } = self.data()?.split else { return None };

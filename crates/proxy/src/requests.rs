@@ -15,8 +15,9 @@ use crate::protocol::{WINDOW_REQUESTS_MAX, WindowOutcome};
 use foldhash::fast::FixedState;
 use hashbrown::HashSet;
 use quorate_base::rules::{Rule, enabled};
+use quorate_batch::machine::Scope;
 use quorate_commands::argv::Argv;
-use quorate_commands::describe::visit_keys;
+use quorate_commands::describe::{unnamed_keys, visit_keys};
 use quorate_commands::spec::{self, BLOCKING, Control, NO_AUTH, Run, SELECTS_TABLE, Spec};
 use quorate_resp::{Limits, ProtocolError, RequestParser};
 use smallvec::SmallVec;
@@ -98,11 +99,16 @@ pub(crate) struct Requests {
 
 impl KeyHashes {
     fn of(spec: &Spec, argv: Argv<'_>) -> KeyHashes {
-        let (mut hashes, is_valid) = (SmallVec::new(), spec.accepts_arity(argv.len()));
-        if is_valid {
-            visit_keys(spec, argv, &mut |key| hashes.push(FixedState::default().hash_one(key)));
+        let mut hashes = SmallVec::new();
+        if !spec.accepts_arity(argv.len()) {
+            return KeyHashes { hashes, is_all: false };
         }
-        KeyHashes { hashes, is_all: !is_valid || !spec.has_fixed_keys() }
+        visit_keys(spec, argv, &mut |key| hashes.push(FixedState::default().hash_one(key)));
+        let is_all = hashes.is_empty()
+            || spec.callee().is_some()
+            || spec.scope() != Scope::Keys
+            || unnamed_keys(spec, argv).is_some();
+        KeyHashes { hashes, is_all }
     }
 }
 
@@ -120,11 +126,9 @@ impl KeyUnion {
     }
 
     fn overlaps(&self, keys: &KeyHashes) -> bool {
-        self.is_all || keys.is_all && !self.hashes.is_empty() || self.has_named(keys)
-    }
-
-    fn has_named(&self, keys: &KeyHashes) -> bool {
-        keys.hashes.iter().any(|hash| self.hashes.contains(hash))
+        self.is_all
+            || keys.is_all && !self.hashes.is_empty()
+            || keys.hashes.iter().any(|hash| self.hashes.contains(hash))
     }
 }
 
@@ -293,13 +297,20 @@ impl Requests {
 
     /// Gives an error to each write from `first` on that has not run, although a later one on the same
     /// key has. Its node had refused it, and running it now would reverse their order.
+    ///
+    /// A script counts as a write to every key. That causes no needless errors, because a node starts
+    /// nothing else of the pipeline while a script runs.
     pub(crate) fn refuse_overtaken(&self, first: u64, recovered: &mut WindowOutcome) {
         let (mut written, count) = (KeyUnion::default(), recovered.end.saturating_sub(first));
         for (index, request) in self.from(first).take(count as usize).enumerate().rev() {
             let number = first + index as u64;
             if recovered.answers.contains_key(&number) {
                 written.add(&request.keys);
-            } else if request.writes && !request.is_queued && written.has_named(&request.keys) {
+            } else if request.writes
+                && !request.is_queued
+                && written.overlaps(&request.keys)
+                && enabled(Rule::OvertakenWritesAreRefused)
+            {
                 recovered.overtaken.insert(number);
             }
         }
@@ -380,11 +391,18 @@ mod tests {
 
     #[test]
     fn write_that_a_later_one_has_overtaken_is_not_repeated() {
-        let requests =
-            parse(&["SET a 1", "LMPOP 1 b LEFT", "EVAL x 1 c", "EVAL x 1 a", "DEL a", "SET a 2"]);
-        let mut recovered = WindowOutcome { end: 7, ..WindowOutcome::default() };
-        recovered.answers.insert(5, b":0\r\n".to_vec().into());
-        requests.refuse_overtaken(1, &mut recovered);
-        assert_eq!(Vec::from_iter(recovered.overtaken), [1, 4]);
+        let overtaken = |last: &str| {
+            let requests = parse(&["SET a 1", "LMPOP 1 b LEFT", "EVAL x 1 c", last, "SET a 2"]);
+            let mut recovered = WindowOutcome { end: 6, ..WindowOutcome::default() };
+            recovered.answers.insert(4, b":0\r\n".to_vec().into());
+            requests.refuse_overtaken(1, &mut recovered);
+            Vec::from_iter(recovered.overtaken)
+        };
+        assert_eq!(overtaken("DEL a"), [1, 3]);
+        assert_eq!(overtaken("ZMPOP 1 b MIN"), [2, 3]);
+        assert_eq!(overtaken("SORT d STORE e"), [3]);
+        for unnamed in ["EVAL x 0", "EVAL x 1 d", "SORT d BY * STORE e"] {
+            assert_eq!(overtaken(unnamed), [1, 2, 3], "{unnamed}");
+        }
     }
 }

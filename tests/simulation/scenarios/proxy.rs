@@ -718,6 +718,36 @@ fn flush_is_not_sent_with_an_earlier_write() {
     });
 }
 
+/// The node refuses the write while the key's only replica is down. The script waits for that replica.
+#[test]
+fn refused_write_is_not_repeated_after_a_script_that_does_not_name_its_key() {
+    let scripts = [
+        ("return(redis.call('set',ARGV[1],'new'))", "\"new\""),
+        ("return(redis.call('flushdb'))", "nil"),
+    ];
+    for (script, value) in scripts {
+        let setup = Setup::new().with("partitions: 3").class("{ replicas: 1 }");
+        setup.detects(Rule::OvertakenWritesAreRefused).run(|cluster| {
+            cluster.start_proxy(&[1]);
+            let mut client = cluster.connect_to_proxy();
+            let victim = if node_of(&mut client) == 3 { 2 } else { 3 };
+            let key = cluster.key_on(victim, "k");
+            // Both requests share a round only if the node has the script, and a current lease for it.
+            let pipeline = [format!("SET {key} old"), format!("EVAL {script} 0 {key}")];
+            assert_eq!(client.pipeline(&pipeline), ["OK", "OK"]);
+            cluster.kill(victim);
+            cluster.advance(seconds(1));
+            assert_eq!(client.call("EVAL return(1) 0"), "1");
+            client.send_all(&pipeline);
+            cluster.advance(ms(1_500));
+            cluster.start(victim);
+            assert!(client.reply().contains("TRYAGAIN"));
+            assert_eq!(client.reply(), "OK");
+            assert_eq!(client.call(&format!("GET {key}")), value);
+        });
+    }
+}
+
 #[test]
 fn forged_answer_writes_no_audit_record() {
     setup().run(|cluster| {
