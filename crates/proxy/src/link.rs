@@ -71,6 +71,13 @@ impl ProxyLink {
         &self.window
     }
 
+    /// Returns whether the window has several requests. Repeating one of them could then show it the
+    /// effects of a later one.
+    pub fn is_pipelined(&self) -> bool {
+        self.window.id.end.saturating_sub(self.window.id.first) > 1
+            && enabled(Rule::ProxiedNoOpsHaveReceipts)
+    }
+
     /// Returns the number of the first unanswered request.
     pub fn next(&self) -> u64 {
         self.next

@@ -107,7 +107,8 @@ impl KeyHashes {
         let is_all = hashes.is_empty()
             || spec.callee().is_some()
             || spec.scope() != Scope::Keys
-            || unnamed_keys(spec, argv).is_some();
+            // `SORT ids GET #` has no wildcard, and reads no other key.
+            || unnamed_keys(spec, argv).is_some() && argv.from(2).any(|arg| arg.contains(&b'*'));
         KeyHashes { hashes, is_all }
     }
 }
@@ -400,7 +401,7 @@ mod tests {
         };
         assert_eq!(overtaken("DEL a"), [1, 3]);
         assert_eq!(overtaken("ZMPOP 1 b MIN"), [2, 3]);
-        assert_eq!(overtaken("SORT d STORE e"), [3]);
+        assert_eq!(overtaken("SORT d GET # STORE e"), [3]);
         for unnamed in ["EVAL x 0", "EVAL x 1 d", "SORT d BY * STORE e"] {
             assert_eq!(overtaken(unnamed), [1, 2, 3], "{unnamed}");
         }

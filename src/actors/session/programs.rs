@@ -56,6 +56,9 @@ impl Programs {
             calls.restrict(state.guard.restrictions());
             calls.report_commands(worker.monitors.any());
             calls.set_cluster_mode(state.client.is_cluster_mode);
+            calls.require_receipts(
+                state.proxied.as_ref().is_some_and(|own| own.link.is_pipelined()),
+            );
         }
     }
 }

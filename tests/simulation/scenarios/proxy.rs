@@ -718,6 +718,39 @@ fn flush_is_not_sent_with_an_earlier_write() {
     });
 }
 
+#[test]
+fn script_that_declares_no_writes_returns_its_reply_from_before_a_later_write() {
+    let library = "#!lua name=lib\nredis.register_function{function_name='get', flags={'no-writes'}, \
+        callback=function(keys, args) for i = 1, args[1] do redis.call('ping') end \
+        return redis.call('mget', unpack(keys)) end}";
+    let [in_place, long, under_locks] = [
+        format!("FCALL get 1 {LOW} 0"),
+        format!("FCALL get 1 {LOW} 680"),
+        format!("FCALL get 2 {LOW} {HIGH} 0"),
+    ];
+    let requests: [(&[&str], &str); 4] = [
+        (&[&in_place], "[nil]"),
+        (&[&long], "[nil]"),
+        (&[&under_locks], "[nil nil]"),
+        (&["MULTI", &in_place, "EXEC"], "OK QUEUED [[nil]]"),
+    ];
+    for (lines, expected) in requests {
+        Setup::new().with("partitions: 2").detects(Rule::ProxiedNoOpsHaveReceipts).run(|cluster| {
+            cluster.start_proxy(&[1]);
+            let mut client = cluster.connect_to_proxy();
+            assert_eq!(client.call_words(&["FUNCTION", "LOAD", library]), "\"lib\"");
+            let (node, write) = (node_of(&mut client), format!("INCR {LOW}"));
+            cluster.hold_replies(node);
+            client.send_all(&[lines, &[&write]].concat());
+            cluster.wait_for("the write has run", TIMEOUT, || {
+                (cluster.call(node % 3 + 1, &format!("EXISTS {LOW}")) == "1").then_some(())
+            });
+            cluster.kill(node);
+            assert_eq!(replies(&mut client, lines.len() + 1), format!("{expected} 1"));
+        });
+    }
+}
+
 /// The node refuses the write while the key's only replica is down. The script waits for that replica.
 #[test]
 fn refused_write_is_not_repeated_after_a_script_that_does_not_name_its_key() {
