@@ -616,10 +616,11 @@ fn flushes_and_swaps_run_once_and_return_their_replies() {
             let mut client = cluster.connect_to_proxy();
             for (lines, expected) in requests {
                 assert_eq!(client.call("SET old 1"), "OK");
-                cluster.hold_replies(node_of(&mut client));
+                let node = node_of(&mut client);
+                cluster.hold_replies(node);
                 client.send_all(lines);
                 assert_eq!(client.reply_within(ms(300)), None);
-                assert_eq!(cluster.call(2, "SET later 1"), "OK");
+                assert_eq!(cluster.call(node % 3 + 1, "SET later 1"), "OK");
                 assert_eq!(replies(&mut client, lines.len()), expected);
                 assert_eq!(client.call("MGET old later"), r#"[nil "1"]"#, "{lines:?}");
                 cluster.heal();
