@@ -535,7 +535,8 @@ impl Client {
                 && matches!(reply, Value::Error(error) if error.contains("transaction is too large"));
             let has_cause =
                 is_contention || is_table_change || is_outgrown || self.context.may_fail(self.node);
-            let outcome = request.classify(reply);
+            let outcome =
+                if is_outgrown { Some(Outcome::Refused) } else { request.classify(reply) };
             let outcome = outcome.filter(|it| has_cause || matches!(it, Outcome::Answered(_)));
             last = outcome.ok_or_else(|| Violation {
                 property: "documented error",
