@@ -196,6 +196,9 @@ pub struct ProposalPipeline {
     settling: u64,
     /// Whether the partition is about to continue without a log, so that it must stop proposing.
     pub(crate) is_closing: bool,
+    /// The id of a move that shrinks the group to one voter, and the last index of the log when this
+    /// replica was first ready to switch for it.
+    pub(crate) shrink_probe: Option<(u64, u64)>,
 }
 
 impl std::fmt::Debug for ProposalPipeline {
@@ -234,6 +237,7 @@ impl ProposalPipeline {
             writer_term: 0,
             settling: 0,
             is_closing: false,
+            shrink_probe: None,
         }
     }
 

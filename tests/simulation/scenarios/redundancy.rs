@@ -4,7 +4,7 @@
 use super::membership::{few_partitions, file, map, parse_map, wait_balanced, wait_healthy};
 use super::moves::fill_with_large_values;
 use super::traffic::{Traffic, assert_filled, fill};
-use crate::scripted::{Cluster, Condition, Setup, TIMEOUT, ms, seconds};
+use crate::scripted::{Cluster, Condition, Rule, Setup, TIMEOUT, ms, seconds};
 use quorate_base::ids::NodeId;
 
 /// Calls `check` with the voters of each partition every 20 ms, until all partitions have
@@ -38,6 +38,27 @@ fn replica_count_falls_while_a_node_is_empty() {
         assert_filled(cluster, 1, 0);
 
         cluster.lift(3, Condition::HungDisk);
+        wait_balanced(cluster, &[1, 2, 3], 1);
+        assert_filled(cluster, 3, 0);
+    });
+}
+
+/// The leaders have not noticed yet that node 3 is gone.
+#[test]
+fn replica_count_falls_to_one_just_after_a_node_has_failed() {
+    Setup::new().with("partitions: 6").detects(Rule::SoleVotersRespondFirst).run(|cluster| {
+        fill(cluster, 1, 0);
+        for partition in 0..6 {
+            cluster.call(1, &format!("CLUSTER TRANSFER {partition} 1"));
+        }
+        cluster.advance(seconds(2));
+        cluster.isolate(&[3]);
+        let reply = cluster.call(1, r#"CLUSTER RECONFIGURE [{"set_replicas":[0,1]}]"#);
+        assert!(!reply.starts_with('-'), "{reply}");
+        cluster.advance(seconds(4));
+        assert_filled(cluster, 1, 0);
+
+        cluster.heal();
         wait_balanced(cluster, &[1, 2, 3], 1);
         assert_filled(cluster, 3, 0);
     });

@@ -23,6 +23,7 @@ use crate::liveness::Liveness;
 use crate::proposals::{Completion, ProposalPipeline};
 use crate::replica::Mutation;
 use quorate_base::ids::{Incarnation, NodeId, Now, PartitionId, ReplicaId, TableSet};
+use quorate_base::rules::{Rule, enabled};
 use quorate_batch::machine::StateMachine;
 use quorate_cluster::map::reports::{LeaderReport, PollReport, ReportDetails};
 use quorate_cluster::placement::{
@@ -183,7 +184,18 @@ impl<M: StateMachine> Bucket<M> {
             if group.members().voters.contains(&own) {
                 match reconciler.next_change() {
                     Some(MemberChange::Switch { old, .. }) if must_stay && old.contains(&own) => {}
-                    Some(change) => propose(id, pipeline, change, self.incarnation),
+                    Some(change) => {
+                        let may_propose = !enabled(Rule::SoleVotersRespondFirst)
+                            || sole_voter_has_responded(
+                                pipeline,
+                                &change,
+                                assignment,
+                                self.incarnation,
+                            );
+                        if may_propose {
+                            propose(id, pipeline, change, self.incarnation);
+                        }
+                    }
                     None => {}
                 }
                 continue;
@@ -378,6 +390,32 @@ impl<M: StateMachine> Bucket<M> {
         }
         is_new
     }
+}
+
+/// Returns false if a change would shrink the group to one voter that has not stored a new entry yet.
+/// The first such call proposes that entry. `own` is the leader's incarnation.
+///
+/// A replica counts as healthy for an election timeout after its machine has failed. As the only voter of
+/// a joint configuration, it would block every commit, including that of a change back.
+fn sole_voter_has_responded(
+    pipeline: &mut ProposalPipeline,
+    change: &MemberChange,
+    assignment: &Assignment,
+    own: Incarnation,
+) -> bool {
+    let (MemberChange::Switch { old, new }, Some(moving)) = (change, &assignment.moving) else {
+        return true;
+    };
+    let group = pipeline.group();
+    let staying = Vec::from_iter(group.members().voters.iter().filter(|one| !old.contains(one)));
+    let (&[&voter], []) = (&staying[..], &new[..]) else { return true };
+    if let Some((_, index)) = pipeline.shrink_probe.filter(|(id, _)| *id == moving.id) {
+        return group.progress().iter().any(|one| one.id == voter && one.matched > index);
+    }
+    let node = group.id().node();
+    pipeline.shrink_probe = Some((moving.id, group.last_index()));
+    pipeline.propose(Mutation::Began(node, own), Completion::Nothing);
+    false
 }
 
 /// Proposes a change. Raft allows one at a time, so a rejected change is retried on a later tick.
