@@ -487,8 +487,8 @@ SealedPartitionsKeepOutcomes,
     RejectedReplicasServeNothing,
     /// A leader keeps its leadership while the replicas differ, unless it stops or fails.
     DivergedLeadersStay,
-    /// A group shrinks to one voter only after that voter has stored a new entry.
-    SoleVotersRespondFirst,
+    /// A group switches its voters only after enough of them have stored a new entry.
+    NewVotersRespondFirst,
 }
 
 #[cfg(debug_assertions)]

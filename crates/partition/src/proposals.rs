@@ -196,9 +196,8 @@ pub struct ProposalPipeline {
     settling: u64,
     /// Whether the partition is about to continue without a log, so that it must stop proposing.
     pub(crate) is_closing: bool,
-    /// The id of a move that shrinks the group to one voter, and the last index of the log when this
-    /// replica was first ready to switch for it.
-    pub(crate) shrink_probe: Option<(u64, u64)>,
+    /// The empty entry that the replicas must store before this leader switches the voters.
+    pub(crate) switch_probe: Option<Position>,
 }
 
 impl std::fmt::Debug for ProposalPipeline {
@@ -237,7 +236,7 @@ impl ProposalPipeline {
             writer_term: 0,
             settling: 0,
             is_closing: false,
-            shrink_probe: None,
+            switch_probe: None,
         }
     }
 

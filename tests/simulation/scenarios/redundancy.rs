@@ -6,6 +6,7 @@ use super::moves::fill_with_large_values;
 use super::traffic::{Traffic, assert_filled, fill};
 use crate::scripted::{Cluster, Condition, Rule, Setup, TIMEOUT, ms, seconds};
 use quorate_base::ids::NodeId;
+use quorate_cluster::placement::{Assignment, MovePhase};
 
 /// Calls `check` with the voters of each partition every 20 ms, until all partitions have
 /// `replicas`.
@@ -43,24 +44,52 @@ fn replica_count_falls_while_a_node_is_empty() {
     });
 }
 
-/// The leaders have not noticed yet that node 3 is gone.
+/// The leaders have not noticed yet that a minority of the nodes is gone.
 #[test]
-fn replica_count_falls_to_one_just_after_a_node_has_failed() {
-    Setup::new().with("partitions: 6").detects(Rule::SoleVotersRespondFirst).run(|cluster| {
+fn replica_count_falls_just_after_nodes_have_failed() {
+    for (nodes, lost, replicas) in [(3, &[3][..], 1), (5, &[4, 5], 3)] {
+        let class = if nodes == 3 { "{ replicas: 3 }" } else { "{ replicas: 5 }" };
+        let setup = Setup::new().nodes(nodes).class(class).with("partitions: 10");
+        setup.detects(Rule::NewVotersRespondFirst).run(|cluster| {
+            fill(cluster, 1, 0);
+            for partition in 0..10 {
+                cluster.call(1, &format!("CLUSTER TRANSFER {partition} 1"));
+            }
+            cluster.advance(seconds(2));
+            cluster.isolate(lost);
+            let change = format!(r#"CLUSTER RECONFIGURE [{{"set_replicas":[0,{replicas}]}}]"#);
+            let reply = cluster.call(1, &change);
+            assert!(!reply.starts_with('-'), "{reply}");
+            cluster.advance(seconds(4));
+            assert_filled(cluster, 1, 0);
+
+            cluster.heal();
+            wait_balanced(cluster, &cluster.ids(), replicas);
+            assert_filled(cluster, 3, 0);
+        });
+    }
+}
+
+/// The new replica has caught up, and its leader has not noticed yet that it is gone.
+#[test]
+fn sole_replica_does_not_move_to_a_node_that_has_just_failed() {
+    let setup = Setup::new().nodes(1).class("{ replicas: 1 }").with("partitions: 2");
+    setup.detects(Rule::NewVotersRespondFirst).run(|cluster| {
         fill(cluster, 1, 0);
-        for partition in 0..6 {
-            cluster.call(1, &format!("CLUSTER TRANSFER {partition} 1"));
+        cluster.launch_joining(2, 1);
+        let is_switching = |one: &Assignment| {
+            one.moving.as_ref().is_some_and(|moving| moving.phase == MovePhase::Switch)
+        };
+        let deadline = cluster.now() + TIMEOUT;
+        while !parse_map(&map(cluster, 1)).placement.iter().any(|(_, one)| is_switching(one)) {
+            assert!(cluster.now() < deadline, "no move begins");
         }
-        cluster.advance(seconds(2));
-        cluster.isolate(&[3]);
-        let reply = cluster.call(1, r#"CLUSTER RECONFIGURE [{"set_replicas":[0,1]}]"#);
-        assert!(!reply.starts_with('-'), "{reply}");
+        cluster.isolate(&[2]);
         cluster.advance(seconds(4));
         assert_filled(cluster, 1, 0);
 
         cluster.heal();
-        wait_balanced(cluster, &[1, 2, 3], 1);
-        assert_filled(cluster, 3, 0);
+        wait_balanced(cluster, &[1, 2], 1);
     });
 }
 

@@ -29,7 +29,7 @@ use quorate_cluster::map::reports::{LeaderReport, PollReport, ReportDetails};
 use quorate_cluster::placement::{
     Assignment, Move, MovePhase, MoveResult, Placement, is_safe_switch,
 };
-use quorate_consensus::{Group, MemberChange, Members, Progress};
+use quorate_consensus::{Group, MemberChange, Members, Position, Progress};
 use std::sync::Arc;
 
 /// A leader's view of its group and of the intended members.
@@ -145,6 +145,22 @@ impl Reconciler<'_> {
         is_ready.then_some(MemberChange::Switch { old, new })
     }
 
+    /// Returns whether the replicas that have stored the entry `probe` make a switch of voters safe.
+    ///
+    /// A replica counts as healthy for an election timeout after its machine has failed. If most of the new
+    /// voters were such replicas, nothing could commit after the switch, not even a change back.
+    fn confirms(&self, probe: Option<Position>, old: &[ReplicaId], new: &[ReplicaId]) -> bool {
+        let (voters, progress) = (&self.group.members().voters, self.group.progress());
+        let staying = voters.iter().filter(|voter| !old.contains(voter));
+        let after = Vec::from_iter(staying.chain(new).copied());
+        let has_responded = |replica: &ReplicaId| {
+            let has_probe = |one: &Progress| probe.is_some_and(|probe| one.matched >= probe.index);
+            self.is_alive(*replica)
+                && progress.iter().any(|one| one.id == *replica && has_probe(one))
+        };
+        is_safe_switch(voters, &after, has_responded) || !enabled(Rule::NewVotersRespondFirst)
+    }
+
     /// Returns the result of the move's phase, once the phase is complete.
     fn result(&self, moving: &Move) -> Option<MoveResult> {
         // A deposed leader does not know whether its successor has switched the voters.
@@ -179,23 +195,20 @@ impl<M: StateMachine> Bucket<M> {
             let Some((pipeline, assignment)) = pipeline.zip(placement.assignment(id)) else {
                 continue;
             };
+            let term = pipeline.group().term();
+            let probe = pipeline.switch_probe.take().filter(|probe| probe.term == term);
             let group = pipeline.group();
             let (own, reconciler) = (group.id(), Reconciler { id, group, assignment, liveness });
             if group.members().voters.contains(&own) {
                 match reconciler.next_change() {
                     Some(MemberChange::Switch { old, .. }) if must_stay && old.contains(&own) => {}
-                    Some(change) => {
-                        let may_propose = !enabled(Rule::SoleVotersRespondFirst)
-                            || sole_voter_has_responded(
-                                pipeline,
-                                &change,
-                                assignment,
-                                self.incarnation,
-                            );
-                        if may_propose {
-                            propose(id, pipeline, change, self.incarnation);
-                        }
+                    Some(MemberChange::Switch { old, new })
+                        if !reconciler.confirms(probe, &old, &new) =>
+                    {
+                        pipeline.switch_probe =
+                            probe.or_else(|| pipeline.group_mut().propose_empty());
                     }
+                    Some(change) => propose(id, pipeline, change, self.incarnation),
                     None => {}
                 }
                 continue;
@@ -390,32 +403,6 @@ impl<M: StateMachine> Bucket<M> {
         }
         is_new
     }
-}
-
-/// Returns false if a change would shrink the group to one voter that has not stored a new entry yet.
-/// The first such call proposes that entry. `own` is the leader's incarnation.
-///
-/// A replica counts as healthy for an election timeout after its machine has failed. As the only voter of
-/// a joint configuration, it would block every commit, including that of a change back.
-fn sole_voter_has_responded(
-    pipeline: &mut ProposalPipeline,
-    change: &MemberChange,
-    assignment: &Assignment,
-    own: Incarnation,
-) -> bool {
-    let (MemberChange::Switch { old, new }, Some(moving)) = (change, &assignment.moving) else {
-        return true;
-    };
-    let group = pipeline.group();
-    let staying = Vec::from_iter(group.members().voters.iter().filter(|one| !old.contains(one)));
-    let (&[&voter], []) = (&staying[..], &new[..]) else { return true };
-    if let Some((_, index)) = pipeline.shrink_probe.filter(|(id, _)| *id == moving.id) {
-        return group.progress().iter().any(|one| one.id == voter && one.matched > index);
-    }
-    let node = group.id().node();
-    pipeline.shrink_probe = Some((moving.id, group.last_index()));
-    pipeline.propose(Mutation::Began(node, own), Completion::Nothing);
-    false
 }
 
 /// Proposes a change. Raft allows one at a time, so a rejected change is retried on a later tick.
