@@ -347,6 +347,10 @@ SealedPartitionsKeepOutcomes,
     ProxyReceiptsBelongToTheirUser,
     /// A proxy sends no write while a read of the same key is unanswered.
     WindowsEndBeforeConflictingWrites,
+    /// A node ends a proxy's window before a write that follows a script without a receipt.
+    NodesCutWindows,
+    /// A repeated `MULTI` publishes only if an earlier execution would certainly have left a receipt.
+    StepsNeedCertainReceipts,
     /// A proxy sends a flush, a swap of tables or a change of the catalog in a window of its own.
     AdministrativeWritesAreAlone,
     /// A proxy does not repeat a refused write after a later one that may have changed the same key.

@@ -731,7 +731,7 @@ impl Spec {
     /// Returns the opcode of the read-only variant of `GEORADIUS` or `GEORADIUSBYMEMBER`, and
     /// `None` for other commands. A call without a destination key uses that variant, so that it
     /// need not be logged.
-    pub(crate) fn read_only_code(&self) -> Option<OpCode> {
+    pub fn read_only_code(&self) -> Option<OpCode> {
         match self.data()?.code {
             codes::GEORADIUS => Some(codes::GEORADIUS_RO),
             codes::GEORADIUSBYMEMBER => Some(codes::GEORADIUSBYMEMBER_RO),

@@ -1,6 +1,8 @@
 //! Classifies commands by what a second execution would do.
 
 use quorate_commands::acl::AclCommand;
+use quorate_commands::argv::Argv;
+use quorate_commands::describe::visit_keys;
 use quorate_commands::pubsub::PubSubCall;
 use quorate_commands::scripts::ScriptCommand;
 use quorate_commands::spec::{ADMIN, NO_AUTH, Run, Spec, WRITE, full_name};
@@ -55,6 +57,15 @@ impl CommandEffect {
             _ if spec.has(WRITE) => CommandEffect::Write,
             _ => CommandEffect::Repeatable,
         }
+    }
+
+    /// Like [`CommandEffect::of`], but a `GEORADIUS` without a destination counts as the read that it is.
+    pub fn of_call(spec: &Spec, argv: Argv<'_>) -> CommandEffect {
+        let mut keys = 0;
+        if spec.read_only_code().is_some() && spec.accepts_arity(argv.len()) {
+            visit_keys(spec, argv, &mut |_| keys += 1);
+        }
+        if keys == 1 { CommandEffect::Repeatable } else { CommandEffect::of(spec) }
     }
 }
 

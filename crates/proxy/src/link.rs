@@ -35,6 +35,18 @@ const OUT_OF_PLACE: &[u8] = b"-ERR the command does not belong in this window\r\
 /// The reply to a `PUBLISH` that may have run. Messages are delivered at most once.
 const NO_RECEIVERS: &[u8] = b":0\r\n";
 
+/// Whether a request that the proxy counts as a write will log a receipt. The proxy sees neither a
+/// script's flags, nor whether the script exists.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Logging {
+    /// It runs as a read, like a script with the flag `no-writes`.
+    Never,
+    /// It calls a script that this node has yet to look up.
+    Unknown,
+    /// It logs one, even if it changes nothing.
+    Always,
+}
+
 /// The state of one connection from a proxy.
 #[derive(Debug, Default)]
 pub struct ProxyLink {
@@ -45,6 +57,12 @@ pub struct ProxyLink {
     reported: u64,
     /// The requests of the window that were answered without running.
     replayed: BTreeSet<u64>,
+    /// Whether a write of the window may have run without a receipt.
+    has_unlogged: bool,
+    /// Whether the window has been cut short, and no progress has reported that yet.
+    is_cut: bool,
+    /// The number of requests behind a cut that are still in the input.
+    unwanted: u64,
     /// The number of the first request that has not passed the node's checks, such as the ACL.
     unchecked: u64,
     /// The reason why the connection must end, if there is one.
@@ -63,7 +81,9 @@ impl ProxyLink {
     /// Returns whether requests of the last window are missing, if `gathered` more than the answered
     /// ones have arrived. A message from the proxy can only follow a complete window.
     pub fn is_open(&self, gathered: usize) -> bool {
-        self.next.saturating_add(gathered as u64) < self.window.id.end || gathered > 0
+        self.next.saturating_add(gathered as u64) < self.window.id.end
+            || gathered > 0
+            || self.has_unwanted()
     }
 
     /// Returns the current window.
@@ -71,11 +91,36 @@ impl ProxyLink {
         &self.window
     }
 
-    /// Returns whether the window has several requests. Repeating one of them could then show it the
-    /// effects of a later one.
+    /// Returns whether the window has several requests.
     pub fn is_pipelined(&self) -> bool {
         self.window.id.end.saturating_sub(self.window.id.first) > 1
-            && enabled(Rule::ProxiedNoOpsHaveReceipts)
+    }
+
+    /// Examines a write that follows `gathered` unanswered requests. Returns false if the window now ends
+    /// before it. The proxy then sends the rest again, once it has the earlier replies.
+    ///
+    /// Suppose that `FCALL get 1 n` declares no writes, and `INCR n` follows. The call has no receipt, so a
+    /// failover would repeat it. If `INCR` had run by then, the call would see the increment.
+    pub fn admit_write(&mut self, logging: Logging, gathered: usize) -> bool {
+        if self.has_unlogged && logging != Logging::Never && enabled(Rule::NodesCutWindows) {
+            let number = self.next.saturating_add(gathered as u64);
+            self.unwanted = self.window.id.end.saturating_sub(number).saturating_sub(1);
+            (self.window.id.end, self.is_cut) = (number, true);
+            return false;
+        }
+        self.has_unlogged |= logging != Logging::Always;
+        true
+    }
+
+    /// Returns whether the next request in the input lies behind a cut, and must be dropped.
+    #[inline]
+    pub fn has_unwanted(&self) -> bool {
+        self.unwanted > 0
+    }
+
+    /// Records that such a request has been dropped.
+    pub fn on_dropped(&mut self) {
+        self.unwanted -= 1;
     }
 
     /// Returns the number of the first unanswered request.
@@ -99,6 +144,7 @@ impl ProxyLink {
         (self.next, self.reported) = (window.id.first, window.id.first);
         self.is_changed |= window.kind == WindowKind::Setup;
         self.replayed.clear();
+        (self.has_unlogged, self.is_cut) = (false, false);
         self.unchecked = window.id.first;
         self.window = window;
     }
@@ -167,7 +213,7 @@ impl ProxyLink {
         if is_queued || !self.is_in_doubt(number) {
             return None;
         }
-        let tables = match CommandEffect::of(spec) {
+        let tables = match CommandEffect::of_call(spec, argv) {
             CommandEffect::Write => spec.named_tables(argv, client.table),
             CommandEffect::Catalog => TableSet::from_iter([TableIndex::CATALOG]),
             effect => {
@@ -181,29 +227,38 @@ impl ProxyLink {
     }
 
     /// Returns the answer of the next request, an `EXEC` of `queue`, if its atomic part must not run.
+    /// `is_valid` returns whether the planner accepts a data command in a table.
     pub fn replay_exec(
         &mut self,
         queue: &Queue,
         mut table: TableIndex,
         is_watching: bool,
+        is_valid: impl Fn(&'static Spec, Argv<'_>, TableIndex) -> bool,
     ) -> Option<&[u8]> {
+        let recovered = self.window.recovered.as_ref().filter(|_| self.is_in_doubt(self.next))?;
         let (mut tables, mut writes, mut has_steps) = (TableSet::default(), false, false);
-        for (spec, argv) in queue.commands().filter(|_| self.is_in_doubt(self.next)) {
+        // A script may have been missing on the lost node, or may have run there as a read.
+        let mut is_logged = recovered.answers.contains_key(&self.next);
+        for (spec, argv) in queue.commands() {
             has_steps |= unreceipted(CommandEffect::of(spec)).is_some();
             if spec.has(SELECTS_TABLE) {
                 table = table_index(argv.get(1)).unwrap_or(table);
             }
             if spec.data().is_some() || spec.callee().is_some() {
-                writes |= spec.may_write();
+                let is_write = CommandEffect::of_call(spec, argv) == CommandEffect::Write;
+                writes |= is_write;
+                is_logged |= is_write && spec.data().is_some() && is_valid(spec, argv, table);
                 // The receipt may be due in a table that is only read.
                 tables = tables.union(spec.named_tables(argv, table));
             }
         }
-        if !writes && self.is_in_doubt(self.next) {
+        if !writes || has_steps && !is_logged && enabled(Rule::StepsNeedCertainReceipts) {
             // No receipt shows whether the commands after the commit have run.
             self.replayed.insert(self.next);
             // A nil reply would make the client repeat them.
-            return (has_steps && is_watching).then_some(IN_DOUBT);
+            if has_steps && is_watching {
+                return Some(IN_DOUBT);
+            }
         }
         writes.then(|| self.replay(self.next, tables))?
     }
@@ -315,6 +370,8 @@ impl ProxyLink {
     /// `client` and its open transaction do not give.
     pub fn progress(&mut self, client: &Client, queue: Option<&Queue>) -> WindowProgress {
         self.reported = self.next;
+        // The next window would wait behind the dropped requests, without heartbeats and with a running lease.
+        let is_cut = !self.has_unwanted() && std::mem::take(&mut self.is_cut);
         // `CLIENT REPLY SKIP` ends with any command.
         let changes = (self.is_changed || self.has_skip()).then(|| {
             let settings = settings_of(client);
@@ -331,6 +388,7 @@ impl ProxyLink {
         WindowProgress {
             kind: self.window.kind,
             next: self.next,
+            cut: is_cut.then_some(self.window.id.first),
             queue: queue.map(|queue| {
                 queue.check().map_or(OpenQueue::Aborted, |()| OpenQueue::Since(self.queue_since))
             }),
@@ -405,4 +463,25 @@ fn settings_of(client: &Client) -> Vec<ByteBuf> {
         (client.reply_mode == ReplyMode::SkipNext, &[b"CLIENT", b"REPLY", b"SKIP"]),
     ];
     settings.into_iter().filter(|(is_set, _)| *is_set).map(|(_, words)| request(words)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn cut_is_reported_once_and_only_after_the_rest_of_the_window_has_arrived() {
+        let client = Client::new(1, String::new(), String::new(), quorate_base::ids::Millis(0));
+        let mut link = ProxyLink::default();
+        let id = WindowId { first: 5, end: 9, ..WindowId::default() };
+        link.begin(WindowHeader { id, ..WindowHeader::default() });
+        assert!(link.admit_write(Logging::Never, 0) && link.admit_write(Logging::Never, 1));
+        assert!(!link.admit_write(Logging::Always, 2));
+        link.advance(2);
+        assert!(link.progress(&client, None).cut.is_none() && link.is_open(0));
+        link.on_dropped();
+        let progress = link.progress(&client, None);
+        assert_eq!((progress.cut, progress.next, link.is_open(0)), (Some(5), 7, false));
+        assert_eq!(link.progress(&client, None).cut, None);
+    }
 }

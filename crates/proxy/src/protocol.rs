@@ -241,6 +241,9 @@ pub struct WindowProgress {
     pub kind: WindowKind,
     /// The number of the first unanswered request.
     pub next: u64,
+    /// The number at which the window began, if the node has ended it early. The node drops the requests
+    /// from `next` on, and the proxy must send them again.
+    pub cut: Option<u64>,
     /// The open transaction, if any.
     pub queue: Option<OpenQueue>,
     /// Whether the client watches keys.

@@ -23,8 +23,8 @@ use crate::directory::{NodeAddress, NodeDirectory, NodeFitness, NodeWish};
 use crate::link::IN_DOUBT;
 use crate::protocol::{
     DoubtfulWindow, FrameKind, FramePiece, FrameReader, OpenQueue, ProxyStatus, SILENCE_MS,
-    StateChanges, ToNode, ToProxy, WindowHeader, WindowId, WindowKind, WindowOutcome,
-    WindowProgress,
+    StateChanges, ToNode, ToProxy, WINDOW_REQUESTS_MAX, WindowHeader, WindowId, WindowKind,
+    WindowOutcome, WindowProgress,
 };
 use crate::requests::{RETAINED_BYTES, Requests, WINDOW_BYTES, WindowPlan};
 use quorate_base::ids::{ClusterId, Millis, TableIndex};
@@ -112,7 +112,10 @@ enum RelayStage {
 /// A window that has been sent, and is not answered in full.
 #[derive(Clone, Copy, Debug)]
 struct SentWindow {
+    /// The window's identity, without the answered requests.
     id: WindowId,
+    /// The number at which the window began.
+    start: u64,
     plan: WindowPlan,
     cluster: Option<ClusterId>,
     /// The time by which the window's lease has certainly ended, if it has one.
@@ -168,6 +171,8 @@ pub struct Relay {
     /// Whether the client has been sent the start of `pending`.
     is_torn: bool,
     sent: Option<SentWindow>,
+    /// The most requests of the next window. It shrinks after a cut, which wastes the rest of a window.
+    window_max: usize,
     /// The outcome of earlier windows, for the requests that are still unanswered.
     recovered: Option<Box<WindowOutcome>>,
     has_lost_watch: bool,
@@ -212,6 +217,7 @@ impl Relay {
             has_replies: false,
             is_torn: false,
             sent: None,
+            window_max: WINDOW_REQUESTS_MAX,
             recovered: None,
             has_lost_watch: false,
             first_sent_at: None,
@@ -587,7 +593,8 @@ impl Relay {
     }
 
     fn send_window(&mut self, is_final: bool, now: u64) {
-        let (mut plan, age) = (self.requests.plan(self.next), now - self.status_at);
+        let (mut plan, age) =
+            (self.requests.plan(self.next, self.window_max), now - self.status_at);
         let mut lease = match plan.has_other_effect || self.status.lacks_receipts {
             _ if self.state.is_bound || !plan.writes && !plan.has_other_effect => None,
             true => Some(self.timeout_ms()),
@@ -620,7 +627,13 @@ impl Relay {
         ToNode::Window(header).write(&mut self.to_node);
         self.to_node.extend_from_slice(self.requests.bytes(first..plan.end));
         let cluster = self.status.membership.as_ref().map(|own| own.cluster);
-        self.sent = Some(SentWindow { id, plan, cluster, lease_end: lease.map(|ms| now + ms) });
+        self.sent = Some(SentWindow {
+            id,
+            start: first,
+            plan,
+            cluster,
+            lease_end: lease.map(|ms| now + ms),
+        });
         (self.stage, self.last_input) = (RelayStage::Running, now);
     }
 
@@ -731,6 +744,7 @@ impl Relay {
     fn on_progress(&mut self, progress: WindowProgress, counts: &mut RelayCounts, now: u64) {
         let WindowProgress {
             next,
+            cut,
             queue,
             is_watching,
             is_listening,
@@ -748,7 +762,10 @@ impl Relay {
             return self.fail_over(counts, now);
         }
         sent.id.first = next;
-        if next == sent.id.end {
+        let is_cut = cut == Some(sent.start);
+        if next == sent.id.end || is_cut {
+            let useful = if is_cut { (next - sent.start).max(1) as usize } else { self.window_max };
+            self.window_max = (2 * useful).min(WINDOW_REQUESTS_MAX);
             (self.sent, self.stage) = (None, RelayStage::Idle);
         }
         self.flush();

@@ -11,7 +11,7 @@
 //! receipt, and would be repeated after the creation.
 
 use crate::effect::CommandEffect;
-use crate::protocol::{WINDOW_REQUESTS_MAX, WindowOutcome};
+use crate::protocol::WindowOutcome;
 use foldhash::fast::FixedState;
 use hashbrown::HashSet;
 use quorate_base::rules::{Rule, enabled};
@@ -135,7 +135,7 @@ impl KeyUnion {
 
 impl RequestInfo {
     fn of(spec: &Spec, argv: Argv<'_>) -> RequestInfo {
-        let effect = CommandEffect::of(spec);
+        let effect = CommandEffect::of_call(spec, argv);
         let has_keys = spec.data().is_some() || spec.callee().is_some();
         RequestInfo {
             end: 0,
@@ -258,13 +258,13 @@ impl Requests {
         (self.first..=self.end()).contains(&number)
     }
 
-    /// Returns the longest window that may begin with the request `first`.
-    pub(crate) fn plan(&self, first: u64) -> WindowPlan {
+    /// Returns the longest window that may begin with the request `first`, and has at most `most` requests.
+    pub(crate) fn plan(&self, first: u64, most: usize) -> WindowPlan {
         let (mut plan, mut read) =
             (WindowPlan { end: first, ..WindowPlan::default() }, KeyUnion::default());
         let (start, count) = (self.start_of(first), self.from(first).len());
         let mut may_wait = false;
-        for request in self.from(first).take(WINDOW_REQUESTS_MAX) {
+        for request in self.from(first).take(most) {
             // The earlier replies must not wait for a blocking command.
             let blocks = request.is_blocking && !request.is_queued;
             let is_alone = blocks
@@ -350,7 +350,7 @@ mod tests {
     fn windows(lines: &[&str]) -> Vec<u64> {
         let (mut requests, mut first, mut sizes) = (parse(lines), 1, Vec::new());
         while first < requests.end() {
-            let end = requests.plan(first).end;
+            let end = requests.plan(first, usize::MAX).end;
             let expected = lines[first as usize - 1..end as usize - 1].join("\r\n") + "\r\n";
             assert_eq!(requests.bytes(first..end), expected.as_bytes());
             sizes.push(end - first);
@@ -365,6 +365,8 @@ mod tests {
         assert_eq!(windows(&["GET a", "SET b 1", "GET b", "INCR a", "GET c"]), [3, 2]);
         assert_eq!(windows(&["DBSIZE", "PING", "SET b 1"]), [2, 1]);
         assert_eq!(windows(&["GET a", "EVAL x 0", "GET a"]), [1, 2]);
+        assert_eq!(windows(&["GEORADIUS g 0 0 1 km", "DEL g"]), [1, 1]);
+        assert_eq!(windows(&["GEORADIUS g 0 0 1 km STORE d", "DEL g"]), [2]);
     }
 
     #[test]

@@ -185,7 +185,6 @@ pub struct CallList {
     /// The flags added to each appended call.
     flags: ScriptFlags,
     is_cluster_mode: bool,
-    needs_receipts: bool,
 }
 
 impl CallList {
@@ -219,15 +218,6 @@ impl CallList {
     #[inline]
     pub fn set_cluster_mode(&mut self, is_cluster_mode: bool) {
         self.is_cluster_mode = is_cluster_mode;
-    }
-
-    /// Sets whether every `EVAL` or `FCALL` that is appended from now on needs a receipt.
-    ///
-    /// A proxy cannot see that a script has the flag `no-writes`, and takes a call without a receipt for
-    /// one that has not run. Such a script is therefore logged like any other that changes nothing.
-    #[inline]
-    pub fn require_receipts(&mut self, needs_receipts: bool) {
-        self.needs_receipts = needs_receipts;
     }
 
     #[inline]
@@ -268,9 +258,7 @@ impl CallList {
             false => Port::Client,
         };
         let call = ScriptCall { kind, sha: script.sha, flags, keys, micros, seed, port };
-        let is_logged =
-            !flags.has(ScriptFlags::NO_WRITES) || self.needs_receipts && spec.may_write();
-        self.append(&call, is_logged, function, argv.tail(3), place);
+        self.append(&call, function, argv.tail(3), place);
         self.sources.entry(script.sha).or_insert_with(|| script.text.clone());
         Ok(())
     }
@@ -287,18 +275,17 @@ impl CallList {
         let flags = if reads { ScriptFlags::NO_WRITES } else { ScriptFlags::default() };
         let (kind, sha, port) = (CallKind::Command, Sha([0; 20]), Port::Client);
         let call = ScriptCall { kind, sha, flags, keys: 0, micros: 0, seed, port };
-        self.append(&call, !reads, &data.code.0.to_le_bytes(), argv, place);
+        self.append(&call, &data.code.0.to_le_bytes(), argv, place);
     }
 
     fn append(
         &mut self,
         call: &ScriptCall,
-        is_logged: bool,
         function: &[u8],
         args: Argv<'_>,
         place: &RoutingContext<'_>,
     ) {
-        let code = if is_logged { CALL } else { READ_ONLY_CALL };
+        let code = if call.flags.has(ScriptFlags::NO_WRITES) { READ_ONLY_CALL } else { CALL };
         let hash = if call.keys > 0 { place.hasher.hash(args.get(0)) } else { 0 };
         // The partition is filled in when the call is sent.
         let head = OpHead {

@@ -19,6 +19,7 @@ use quorate_base::ids::Now;
 use quorate_batch::retry::RetryBudget;
 use quorate_commands::CommandResult;
 use quorate_commands::argv::Argv;
+use quorate_commands::plan::{Plan, plan};
 use quorate_commands::reply::Reply;
 use quorate_commands::scripts::{Callee, ScriptCommand};
 use quorate_commands::spec::Spec;
@@ -56,9 +57,6 @@ impl Programs {
             calls.restrict(state.guard.restrictions());
             calls.report_commands(worker.monitors.any());
             calls.set_cluster_mode(state.client.is_cluster_mode);
-            calls.require_receipts(
-                state.proxied.as_ref().is_some_and(|own| own.link.is_pipelined()),
-            );
         }
     }
 }
@@ -260,8 +258,14 @@ impl Session {
         let Session { state, worker, executor, .. } = self;
         let (table, is_watching) =
             (state.client.table, state.watching.is_lost || !state.watching.is_empty());
-        let replayed =
-            state.proxied.as_mut().and_then(|own| own.link.replay_exec(&queue, table, is_watching));
+        let is_valid = |spec, argv: Argv<'_>, table| {
+            !matches!(
+                plan(spec, argv, &worker.setup.routing_context(table, false)),
+                Plan::Rejected(_)
+            )
+        };
+        let link = state.proxied.as_mut().map(|own| &mut own.link);
+        let replayed = link.and_then(|link| link.replay_exec(&queue, table, is_watching, is_valid));
         if replayed.is_some() || state.watching.is_lost {
             let mut answer = replayed.unwrap_or_default().to_vec();
             if state.watching.is_lost && (answer.is_empty() || answer.starts_with(b"-TRYAGAIN")) {

@@ -20,8 +20,9 @@ use quorate_commands::plan::RoutingContext;
 use quorate_commands::receipts;
 use quorate_commands::reply::Reply;
 use quorate_commands::spec::{Run, Spec};
+use quorate_lua::ScriptFlags;
 use quorate_proxy::effect::CommandEffect;
-use quorate_proxy::link::ProxyLink;
+use quorate_proxy::link::{Logging, ProxyLink};
 use quorate_proxy::protocol::{
     DoubtfulWindow, HEARTBEAT_MS, ListedNode, Membership, PROBE_NAME, ProxyStatus, ToNode, ToProxy,
     WindowHeader, WindowKind, WindowProgress,
@@ -88,11 +89,54 @@ pub(super) fn on_message(
         _ => return Continue(()),
     };
     executor.round.discard_immediate();
-    // `CLIENT REPLY SKIP` applies to the client's next command.
+    keep_skip(state);
+    Break(next)
+}
+
+/// Undoes the use of a `CLIENT REPLY SKIP`, which applies to the next command that gets a reply.
+fn keep_skip(state: &mut State) {
     if state.client.reply_mode == ReplyMode::Skipping {
         state.client.reply_mode = ReplyMode::SkipNext;
     }
-    Break(next)
+}
+
+/// Returns whether the request that follows `gathered` unanswered ones may run in the current window.
+/// [`ProxyLink::admit_write`] explains why it may not.
+pub(super) fn admit(
+    spec: &Spec,
+    argv: Argv<'_>,
+    gathered: usize,
+    state: &mut State,
+    worker: &WorkerState,
+) -> bool {
+    let Some(proxied) = state.proxied.as_mut().filter(|own| own.link.is_pipelined()) else {
+        return true;
+    };
+    let logging = match &state.queue {
+        None => logging_of(spec, argv, worker),
+        Some(_) if !spec.is_exec() => None,
+        Some(queue) => {
+            queue.commands().filter_map(|(spec, argv)| logging_of(spec, argv, worker)).max()
+        }
+    };
+    let is_admitted = logging.is_none_or(|logging| proxied.link.admit_write(logging, gathered));
+    if !is_admitted {
+        keep_skip(state);
+    }
+    is_admitted
+}
+
+/// Returns whether a command will log a receipt, or `None` if the proxy expects none.
+fn logging_of(spec: &Spec, argv: Argv<'_>, worker: &WorkerState) -> Option<Logging> {
+    if CommandEffect::of_call(spec, argv) != CommandEffect::Write {
+        return None;
+    }
+    let Some(callee) = spec.callee() else { return Some(Logging::Always) };
+    Some(match worker.scripts.cache.borrow().find(callee, argv.get(1), (worker.setup.clock)()) {
+        Some(script) if script.flags.has(ScriptFlags::NO_WRITES) => Logging::Never,
+        Some(_) => Logging::Always,
+        None => Logging::Unknown,
+    })
 }
 
 fn greet(client: Option<String>, state: &mut State, worker: &Rc<WorkerState>) {
@@ -236,6 +280,28 @@ impl Divided for Fences {
 }
 
 impl Session {
+    /// Drops the requests behind the cut of a window. Returns the next action, or `None` if there are none.
+    #[inline(never)]
+    pub(super) fn drop_unwanted(&mut self) -> Option<Next> {
+        let link = &mut self.state.proxied.as_mut().filter(|own| own.link.has_unwanted())?.link;
+        while link.has_unwanted() {
+            match self.input.next() {
+                Ok(Some(_)) => link.on_dropped(),
+                Ok(None) => {
+                    self.input.consume();
+                    return Some(Next::Read);
+                }
+                // The error must follow the replies to the dropped requests.
+                Err(_) => {
+                    link.fail(ToProxy::Returned);
+                    return Some(Next::Flush);
+                }
+            }
+        }
+        self.input.consume();
+        Some(Next::Flush)
+    }
+
     /// Counts the `gathered` requests of a round as answered, and reports them unless the command that
     /// has ended the round has changed the state already. Returns false if the Session must end.
     #[inline(never)]

@@ -39,6 +39,11 @@ pub(super) const UNCHARGED_BYTES_MAX: usize = 4 << 10;
 impl Session {
     /// Parses as many requests from the input as can be executed together.
     pub(super) fn gather(&mut self) -> Next {
+        if self.state.proxied.is_some()
+            && let Some(next) = self.drop_unwanted()
+        {
+            return next;
+        }
         let mut next = Next::Read;
         let (mut bytes, mut arguments) = (0, 0);
         let pipeline = self.state.guard.pipeline(self.worker.setup.limits.pipeline);
@@ -462,6 +467,9 @@ fn apply_modes(
             }
             reply.raw(answer);
             return Break(None);
+        }
+        if !proxied::admit(spec, argv, gathered, state, worker) {
+            return Break(Some(Next::Flush));
         }
     }
     if state.client.is_cluster_mode {

@@ -719,35 +719,103 @@ fn flush_is_not_sent_with_an_earlier_write() {
     });
 }
 
+/// The function `get` pings as often as its argument says, and then reads its keys.
+const READER: &str = "#!lua name=lib\nredis.register_function{function_name='get', flags={'no-writes'}, \
+    callback=function(keys, args) for i = 1, args[1] do redis.call('ping') end \
+    return redis.call('mget', unpack(keys)) end}";
+
+/// Starts the proxy, and returns a client whose node has cached [`READER`].
+fn begin_with_reader(cluster: &Cluster) -> Client {
+    cluster.start_proxy(&[1]);
+    let mut client = cluster.connect_to_proxy();
+    assert_eq!(client.call_words(&["FUNCTION", "LOAD", READER]), "\"lib\"");
+    assert_eq!(client.call("FCALL get 1 absent 0"), "[nil]");
+    client
+}
+
+/// Sends commands, and kills the client's node before any reply has arrived.
+fn lose_replies(cluster: &Cluster, client: &mut Client, lines: &[&str]) {
+    let node = node_of(client);
+    cluster.hold_replies(node);
+    client.send_all(lines);
+    assert_eq!(client.reply_within(ms(300)), None);
+    cluster.kill(node);
+}
+
 #[test]
-fn script_that_declares_no_writes_returns_its_reply_from_before_a_later_write() {
-    let library = "#!lua name=lib\nredis.register_function{function_name='get', flags={'no-writes'}, \
-        callback=function(keys, args) for i = 1, args[1] do redis.call('ping') end \
-        return redis.call('mget', unpack(keys)) end}";
-    let [in_place, long, under_locks] = [
+fn script_without_a_receipt_returns_its_reply_from_before_a_later_write() {
+    let [in_place, long, under_locks, missing] = [
         format!("FCALL get 1 {LOW} 0"),
         format!("FCALL get 1 {LOW} 680"),
         format!("FCALL get 2 {LOW} {HIGH} 0"),
+        format!("EVALSHA {:040} 0", 0),
     ];
-    let requests: [(&[&str], &str); 4] = [
+    let requests: [(&[&str], &str); 5] = [
         (&[&in_place], "[nil]"),
         (&[&long], "[nil]"),
         (&[&under_locks], "[nil nil]"),
         (&["MULTI", &in_place, "EXEC"], "OK QUEUED [[nil]]"),
+        (&[&missing], "-NOSCRIPT"),
     ];
     for (lines, expected) in requests {
-        Setup::new().with("partitions: 2").detects(Rule::ProxiedNoOpsHaveReceipts).run(|cluster| {
-            cluster.start_proxy(&[1]);
-            let mut client = cluster.connect_to_proxy();
-            assert_eq!(client.call_words(&["FUNCTION", "LOAD", library]), "\"lib\"");
-            let (node, write) = (node_of(&mut client), format!("INCR {LOW}"));
-            cluster.hold_replies(node);
-            client.send_all(&[lines, &[&write]].concat());
-            cluster.wait_for("the write has run", TIMEOUT, || {
-                (cluster.call(node % 3 + 1, &format!("EXISTS {LOW}")) == "1").then_some(())
-            });
-            cluster.kill(node);
-            assert_eq!(replies(&mut client, lines.len() + 1), format!("{expected} 1"));
+        Setup::new().with("partitions: 2").detects(Rule::NodesCutWindows).run(|cluster| {
+            let (mut client, write) = (begin_with_reader(cluster), format!("INCR {LOW}"));
+            lose_replies(cluster, &mut client, &[lines, &[&write]].concat());
+            let found = replies(&mut client, lines.len());
+            assert!(found.starts_with(expected), "{found}");
+            assert_eq!(client.reply(), "1");
+        });
+    }
+}
+
+#[test]
+fn requests_behind_the_cut_of_a_window_run_once_and_in_order() {
+    setup().run(|cluster| {
+        let (mut client, read) = (begin_with_reader(cluster), "FCALL get 1 n 0");
+        let large = format!("SET large {}", "x".repeat(100_000));
+        let round = [read, "INCR n", read, "MULTI", "INCR n", "EXEC", read, &large];
+        let found = client.pipeline(&round.repeat(3));
+        for (first, found) in (0..).step_by(2).zip(found.chunks(round.len())) {
+            let [one, two] = [first + 1, first + 2];
+            let expected = format!("{one} [\"{one}\"] OK QUEUED [{two}] [\"{two}\"] OK");
+            assert_eq!(found[1..].join(" "), expected);
+        }
+        client.send_all(&[read, "CLIENT REPLY SKIP", "INCR n", "INCR n"]);
+        assert_eq!(replies(&mut client, 2), "[\"6\"] 8");
+    });
+}
+
+#[test]
+fn pipelined_scripts_that_declare_no_writes_log_nothing() {
+    setup().run(|cluster| {
+        let mut client = begin_with_reader(cluster);
+        assert_eq!(client.call("SETRANGE large 20000 x"), "20001");
+        let before = cluster.metric(1, "receipt_bytes");
+        assert_eq!(client.pipeline(&["FCALL get 1 large 0"; 5]).len(), 5);
+        cluster.advance(seconds(2));
+        assert!(cluster.metric(1, "receipt_bytes") < before + 20_000);
+    });
+}
+
+#[test]
+fn transaction_whose_write_leaves_no_receipt_publishes_once() {
+    let missing = format!("EVALSHA {:040} 0", 0);
+    for write in ["FCALL get 1 n 0", "PFCOUNT n", "MSET a 1 b", &missing] {
+        // `PFCOUNT` is known to be a read, so it needs no rule.
+        let setup = match write {
+            "PFCOUNT n" => setup(),
+            _ => setup().detects(Rule::StepsNeedCertainReceipts),
+        };
+        setup.run(|cluster| {
+            let mut client = begin_with_reader(cluster);
+            let other = node_of(&mut client) % 3 + 1;
+            let mut subscriber = cluster.connect(other);
+            subscriber.call("SUBSCRIBE news");
+            lose_replies(cluster, &mut client, &["MULTI", write, "PUBLISH news x", "EXEC"]);
+            let found = replies(&mut client, 4);
+            assert!(found.ends_with(" 0]"), "{found}");
+            assert!(subscriber.reply().contains("\"x\""));
+            assert_eq!(subscriber.reply_within(seconds(1)), None);
         });
     }
 }
