@@ -303,6 +303,8 @@ pub struct Snapshot {
     pub memory: quorate_base::governor::MemoryUses,
     /// Clients that were disconnected to free memory.
     pub clients_evicted: u64,
+    /// The bytes that defragmentation has moved.
+    pub defragmented: u64,
     /// For each table, the number of keys and the number of keys with an expiry.
     pub tables: Vec<(u64, u64)>,
 }

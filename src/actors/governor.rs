@@ -9,6 +9,9 @@
 //! the new total with the old evictable count, and take that MiB for data that fills the node.
 
 use super::env::NodeEnv;
+use super::messages::bucket::{BucketAddress, Defragment};
+use futures::future::join_all;
+use quorate_base::fragmentation::{DefragSchedule, MemorySample};
 use quorate_base::governor::{Governor, Memory, MemoryUses};
 use quorate_base::ids::{TABLES, TableIndex, TableSet};
 use quorate_base::meter;
@@ -16,11 +19,13 @@ use quorate_config::machine::{cgroup, read_file, socket_bytes};
 
 use quorate_partition::bucket::NodeConditions;
 use quorate_partition::bucket::memory::MemoryUsage;
+use quorate_store::relocation::Walk;
 use quorate_store::tables::TableUsage;
 use quorate_sys::memory::release_free_memory;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
+use tokio::task::JoinHandle;
 
 /// The number of counters: the evictable and the other bytes of each table, then the garbage, then
 /// all bytes that are neither garbage nor evictable.
@@ -29,6 +34,13 @@ const COUNTERS: usize = 2 * TABLES + 2;
 /// The fastest growth of the resident memory that is expected, in bytes per ms. It sets the
 /// sampling interval.
 const GROWTH_PER_MS: isize = 4 << 20;
+
+/// The work of one step of defragmentation, in bytes to copy. It takes about half a millisecond.
+const DEFRAG_STEP_BYTES: usize = 1 << 20;
+
+/// The pause between two steps, and the pause on a node that is more than half full.
+const DEFRAG_PAUSE: Duration = Duration::from_millis(10);
+const URGENT_PAUSE: Duration = Duration::from_millis(1);
 
 /// The counters that a node's Buckets share.
 #[derive(Debug)]
@@ -51,6 +63,8 @@ pub struct NodeMemory {
     pub tails: AtomicUsize,
     /// The number of clients that were disconnected to free memory.
     pub evicted_clients: AtomicU64,
+    /// The bytes that defragmentation has moved.
+    pub defragmented: AtomicU64,
     /// The number of Buckets whose tables have reached a node's capacity.
     alarms: AtomicUsize,
     /// The tables that are short of disk space, with one bit for each. They reject the same writes
@@ -61,7 +75,8 @@ pub struct NodeMemory {
 impl NodeMemory {
     /// Creates the counters of an empty node.
     pub fn new(process: Memory, node: Memory) -> NodeMemory {
-        let (version, clients, peers, tails, evicted_clients, alarms, disk) = Default::default();
+        let (version, clients, peers, tails, evicted_clients, defragmented, alarms, disk) =
+            Default::default();
         let (counters, capacity) =
             ([const { AtomicUsize::new(0) }; COUNTERS], AtomicUsize::new(usize::MAX));
         NodeMemory {
@@ -74,32 +89,51 @@ impl NodeMemory {
             peers,
             tails,
             evicted_clients,
+            defragmented,
             alarms,
             disk,
         }
     }
 
     /// Samples the resident memory for as long as the node runs, if the platform reports it.
-    pub(super) async fn govern(self: Arc<NodeMemory>, env: NodeEnv) {
+    /// Defragments the data of the `buckets` when necessary.
+    pub(super) async fn govern(self: Arc<NodeMemory>, env: NodeEnv, buckets: Vec<BucketAddress>) {
         // Reading the resident memory takes a while. Of the two sizes of the heap, the lower is the
-        // safer one.
+        // safer one. The reading fails while the process has no free file descriptor.
         let measure = || {
             let before = meter::heap();
-            (env.usage)().map(|usage| (usage.resident as usize, before.min(meter::heap())))
+            let resident = (env.usage)()?.resident as usize;
+            Some(MemorySample {
+                resident,
+                heap: before.min(meter::heap()),
+                mono: (env.clock)().mono,
+            })
         };
-        let Some(sharing) = self.process.0.checked_div(self.node.0).filter(|_| measure().is_some())
-        else {
+        let Some((sharing, first)) = self.process.0.checked_div(self.node.0).zip(measure()) else {
             return;
         };
         let (mut governor, mut group, mut second) = (Governor::new(self.process), None, u64::MAX);
+        let (mut schedule, mut pass) =
+            (DefragSchedule::new(first.overhead()), None::<JoinHandle<bool>>);
         loop {
-            let (mut sample, mono) = (measure(), (env.clock)().mono);
-            if sample.is_some_and(|(resident, heap)| governor.should_release(resident, heap, mono))
+            if let Some(finished) = pass.take_if(|pass| pass.is_finished())
+                && !finished.await.unwrap_or(false)
             {
+                schedule.discard_pass();
+            }
+            let (mut sample, is_idle) = (measure(), pass.is_none());
+            if sample.is_some_and(|one| {
+                is_idle && schedule.needs_check(one) || governor.should_release(one)
+            }) {
                 release_free_memory();
                 sample = measure();
+                if let Some(sample) = sample.filter(|sample| is_idle && schedule.check(*sample)) {
+                    let is_urgent = governor.is_half_full(sample);
+                    pass =
+                        Some(actix_rt::spawn(self.clone().defragment(buckets.clone(), is_urgent)));
+                }
             }
-            if std::mem::replace(&mut second, mono / 1_000) != second {
+            if std::mem::replace(&mut second, (env.clock)().mono / 1_000) != second {
                 // A process can be moved to another group. A much larger group has the sockets of
                 // other programs.
                 group = cgroup(&read_file)
@@ -111,15 +145,39 @@ impl NodeMemory {
             {
                 meter::set_sockets(bytes as usize);
             }
-            // Reading the sample fails while the process has no free file descriptor.
-            if let Some((resident, heap)) = sample {
-                let limits = governor.sample(resident, heap, mono);
+            if let Some(sample) = sample {
+                let limits = governor.sample(sample);
                 meter::set_heap_max(limits.heap_max.saturating_sub_unsigned(meter::sockets()));
                 self.capacity.store(limits.capacity / sharing.max(1), Ordering::Relaxed);
             }
             let ms = (meter::free() / GROWTH_PER_MS).clamp(5, 1_000);
             tokio::time::sleep(Duration::from_millis(ms as u64)).await;
         }
+    }
+
+    /// Runs one pass of [defragmentation](quorate_store::relocation) on all Buckets at once. Returns
+    /// whether it has reached all blocks.
+    async fn defragment(
+        self: Arc<NodeMemory>,
+        buckets: Vec<BucketAddress>,
+        is_urgent: bool,
+    ) -> bool {
+        let walk = async |bucket: &BucketAddress| {
+            let (mut walk, mut counted) = (Walk::default(), 0);
+            loop {
+                walk.resume(DEFRAG_STEP_BYTES);
+                let Ok(returned) = bucket.send(Defragment(walk)).await else { return false };
+                walk = returned;
+                let moved = walk.moved() - std::mem::replace(&mut counted, walk.moved());
+                self.defragmented.fetch_add(moved as u64, Ordering::Relaxed);
+                if !walk.is_paused() {
+                    return !walk.has_skipped();
+                }
+                let pause = if is_urgent || self.is_short() { URGENT_PAUSE } else { DEFRAG_PAUSE };
+                tokio::time::sleep(pause).await;
+            }
+        };
+        join_all(buckets.iter().map(walk)).await.into_iter().all(|is_complete| is_complete)
     }
 
     /// Returns where the node's memory is, given the bytes that the Buckets have reported.

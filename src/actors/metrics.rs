@@ -619,6 +619,7 @@ async fn collect(
     snapshot.counters = counters;
     snapshot.memory = router.memory.uses(snapshot.table_bytes, snapshot.memory.log, resident);
     snapshot.clients_evicted = router.memory.evicted_clients.load(Ordering::Relaxed);
+    snapshot.defragmented = router.memory.defragmented.load(Ordering::Relaxed);
     let messages = &details.messages;
     snapshot.messages = (messages.published, messages.delivered, messages.lost);
     snapshot.topics = (messages.channels + messages.patterns + messages.shards) as u64;

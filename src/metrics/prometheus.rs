@@ -251,6 +251,8 @@ impl Scrape {
             "Memory by its use: tables, clients, peers, log, other and overhead.")?;
         page.one("quorate_evicted_clients", counter(snapshot.clients_evicted),
             "Clients disconnected to free memory.")?;
+        page.one("quorate_defragmented_bytes", counter(snapshot.defragmented),
+            "Data that was moved in memory to reduce fragmentation.")?;
         page.one("quorate_memory_limit_bytes", gauge(snapshot.memory_limit),
             "Memory limit of the tables, or 0 for no limit.")?;
         page.one("quorate_memory_limit_reached", gauge(snapshot.is_at_memory_limit()),

@@ -635,3 +635,32 @@ fn scattered_members_can_be_removed_from_a_large_collection() {
         "30000"
     );
 }
+
+/// Every page of the allocator keeps a few small values, and the large ones cannot use the gaps.
+#[test]
+fn memory_of_scattered_deletions_can_be_filled_with_larger_values() {
+    let mut target = Target::start(1, "");
+    let mut client = target.0.connect(1);
+    let (limit, empty) = (info(&mut client, "maxmemory"), target.0.process(1).memory());
+    let fill = |client: &mut Client, prefix: &str, bytes: usize| {
+        let (value, mut keys) = ("x".repeat(bytes), 0);
+        while info(client, "used_memory") < limit / 100 * 95 {
+            let writes = (keys..keys + 200).map(|key| format!("SET {prefix}{key} {value}"));
+            assert_eq!(client.pipeline(&Vec::from_iter(writes)), ["OK"; 200]);
+            keys += 200;
+        }
+        keys
+    };
+    for first in (0..fill(&mut client, "small", 900)).step_by(200) {
+        let keys =
+            (first..first + 200).filter(|key| key % 10 > 0).map(|key| format!(" small{key}"));
+        assert_eq!(client.call(&format!("DEL{}", String::from_iter(keys))), "180");
+    }
+    for id in 1..=3 {
+        eventually("the node has returned the memory", TIMEOUT * 2, || {
+            (target.0.process(id).memory() < empty + limit / 3).then_some(())
+        });
+    }
+    fill(&mut client, "large", 5_000);
+    target.assert_fits("the second fill");
+}

@@ -17,6 +17,7 @@
 //! of the memory, less the overhead. For example, a node of 2,000 MiB with 50 MiB of overhead can
 //! hold 1,550 MiB of tables. By default, `maxmemory` stops writes earlier, at 1,200 MiB.
 
+use crate::fragmentation::MemorySample;
 use crate::meter::RequestLimits;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -178,18 +179,23 @@ impl Governor {
 
     /// Returns whether the allocator should return its free pages to the kernel. Doing so all the
     /// time would cost a busy node up to half of its CPU time.
-    pub fn should_release(&self, resident: usize, heap: usize, mono: u64) -> bool {
-        let grown = resident.saturating_sub(heap).saturating_sub(self.lowest[1]);
-        resident > self.memory.part(2)
-            && (grown > self.memory.part(64) || mono / SETTLING_MS != self.period)
+    pub fn should_release(&self, sample: MemorySample) -> bool {
+        let grown = sample.overhead().saturating_sub(self.lowest[1]);
+        self.is_half_full(sample)
+            && (grown > self.memory.part(64) || sample.mono / SETTLING_MS != self.period)
     }
 
-    /// Takes a sample at the monotonic time `mono`, in ms.
-    pub fn sample(&mut self, resident: usize, heap: usize, mono: u64) -> HeapLimits {
-        if std::mem::replace(&mut self.period, mono / SETTLING_MS) != self.period {
+    /// Returns whether so much memory is resident that overhead may soon limit the tables.
+    pub fn is_half_full(&self, sample: MemorySample) -> bool {
+        sample.resident > self.memory.part(2)
+    }
+
+    /// Records a sample, and returns the limits that follow from it.
+    pub fn sample(&mut self, sample: MemorySample) -> HeapLimits {
+        if std::mem::replace(&mut self.period, sample.mono / SETTLING_MS) != self.period {
             self.lowest = [self.lowest[1], usize::MAX];
         }
-        let overhead = resident.saturating_sub(heap);
+        let overhead = sample.overhead();
         self.lowest[1] = self.lowest[1].min(overhead);
         let middle = self.memory.percent(LOW_PERCENT.midpoint(HIGH_PERCENT)) as usize;
         HeapLimits {
@@ -212,12 +218,18 @@ mod tests {
 
     #[test]
     fn only_lasting_overhead_reduces_the_capacity() {
+        let at = |mono, resident, heap| MemorySample { resident, heap, mono };
         let mut governor = Governor::new(Memory(1_000));
-        assert_eq!(governor.sample(650, 600, 0), HeapLimits { heap_max: 800, capacity: 750 });
-        assert!(!governor.should_release(750, 700, 10) && governor.should_release(750, 600, 10));
-        assert_eq!(governor.sample(750, 600, 1_000), HeapLimits { heap_max: 700, capacity: 750 });
-        assert_eq!(governor.sample(750, 600, 2_000).capacity, 650);
-        assert_eq!(governor.sample(650, 600, 2_010).capacity, 750);
+        assert_eq!(governor.sample(at(0, 650, 600)), HeapLimits { heap_max: 800, capacity: 750 });
+        assert!(
+            !governor.should_release(at(10, 750, 700)) && governor.should_release(at(10, 750, 600))
+        );
+        assert_eq!(
+            governor.sample(at(1_000, 750, 600)),
+            HeapLimits { heap_max: 700, capacity: 750 }
+        );
+        assert_eq!(governor.sample(at(2_000, 750, 600)).capacity, 650);
+        assert_eq!(governor.sample(at(2_010, 650, 600)).capacity, 750);
     }
 
     #[test]

@@ -48,6 +48,7 @@ pub mod archive;
 pub mod class;
 pub mod error;
 pub mod eviction;
+pub mod fragmentation;
 pub mod governor;
 pub mod ids;
 pub mod lease;

@@ -106,7 +106,7 @@ const SETTINGS: &[(&str, &str, SettingKind)] = settings![
         ),
     ),
     ("acllog-max-len", "128", UpTo(&Number(0, i64::MAX), 10_000)),
-    ("activedefrag", "no", Fixed(unsupported::NO_DEFRAG, &Switch)),
+    ("activedefrag", "yes", Fixed(unsupported::DEFRAG, &Switch)),
     ("activerehashing", "yes", Fixed("tables always grow incrementally: use yes", &Switch)),
     ("appendfsync", "everysec", Fixed(DURABILITY, &Choice(&["everysec", "always", "no"]))),
     ("appendonly", "no", Fixed(DURABILITY, &Switch)),

@@ -10,8 +10,7 @@ pub(crate) const NO_RDB: &str =
 pub(crate) const NO_REPLICATION: &str = "a Redis replica cannot follow this cluster; copy the data \
      with `quorate admin export`, or with `redis-cli --rdb` of version 6.2 or later";
 pub(crate) const NO_REPLICAS: &str = "replication is set per table by `replicas` in cluster.yaml";
-pub(crate) const NO_DEFRAG: &str =
-    "memory is not defragmented: restart one node at a time to compact it";
+pub(crate) const DEFRAG: &str = "memory is always defragmented, and needs no tuning";
 pub(crate) const IN_FILE: &str = "change cluster.yaml, and restart";
 pub(crate) const NO_CLUSTER_MODE: &str = "ERR This instance has cluster support disabled";
 const MEMBERSHIP: &str = "nodes and slots are set by `nodes` and `partitions` in cluster.yaml";
@@ -103,7 +102,7 @@ const SETTINGS: &[(&str, &str)] = &[
     ("primary* dual-channel-* propagation-*", NO_REPLICAS),
     ("repl-* replica-* replicaof slave* master* min-replicas-* min-slaves-*", NO_REPLICAS),
     ("cluster-* slot-migration-* availability-zone", MEMBERSHIP),
-    ("active-defrag-*", NO_DEFRAG),
+    ("active-defrag-*", DEFRAG),
     ("tls-*", "set `tls` in cluster.yaml"),
     ("aclfile", "set `acl_file` in cluster.yaml"),
     ("protected-mode", "set `requirepass`, or `insecure` in cluster.yaml"),

@@ -29,6 +29,7 @@ mod region;
 mod tree;
 
 use crate::key::KeyHasher;
+use crate::relocation::{Relocate, Walk};
 use block::StoredField;
 use quorate_base::error::Damaged;
 use quorate_base::ids::Millis;
@@ -433,6 +434,18 @@ fn take_expiry(piece: &mut &[u8]) -> Result<Millis, Damaged> {
     *piece = rest;
     let expires = Millis(u64::from_le_bytes(bytes));
     if expires == block::NEVER { Err("invalid expiry".into()) } else { Ok(expires.min(EXPIRY_MAX)) }
+}
+
+impl Relocate for Fields {
+    fn relocate(&mut self, walk: &mut Walk) {
+        self.tree.relocate(walk);
+    }
+}
+
+impl Relocate for MemberSet {
+    fn relocate(&mut self, walk: &mut Walk) {
+        self.tree.relocate(walk);
+    }
 }
 
 #[cfg(test)]

@@ -27,6 +27,7 @@ use crate::encoding::{ENCODING_BITS, Encoding};
 use crate::large::Large;
 pub use crate::memory::VALUE_BYTES_MAX;
 use crate::memory::{class, prefetch};
+use crate::relocation::{Relocate, Walk};
 use crate::value::{Value, ValueBuf};
 use quorate_base::ids::Millis;
 use std::alloc::{Layout, alloc, dealloc, handle_alloc_error, realloc};
@@ -615,6 +616,25 @@ impl Drop for Item {
         let layout = self.as_ref().shape().layout();
         // SAFETY: the allocation was created, or last reallocated, with this layout.
         unsafe { dealloc(self.raw.as_ptr(), layout) };
+    }
+}
+
+impl Relocate for Item {
+    fn relocate(&mut self, walk: &mut Walk) {
+        if let Some(large) = self.large_mut() {
+            large.relocate(walk);
+        }
+        if !walk.claim(self.as_ref().shape().bytes()) {
+            return;
+        }
+        let (large, old) = (self.take_large(), self.as_ref());
+        let mut moved = Item::new(old.key(), old.value().content(), old.expires());
+        moved.as_ref().set_access_stats(old.access_stats());
+        match large {
+            Some(large) => moved.set_large(Box::new(*large)),
+            None => moved.set_encoding(old.encoding()),
+        }
+        *self = moved;
     }
 }
 

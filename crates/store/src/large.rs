@@ -13,6 +13,7 @@ use crate::encoding::Encoding;
 use crate::fields::{Fields, MemberSet};
 use crate::key::KeyHasher;
 use crate::long_list::LongList;
+use crate::relocation::{Relocate, Walk};
 use crate::sorted::SortedSet;
 use crate::stream::Stream;
 use quorate_base::error::Damaged;
@@ -198,5 +199,11 @@ impl Large {
 impl std::fmt::Debug for Large {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{:?} of {}", self.encoding(), self.len())
+    }
+}
+
+impl Relocate for Large {
+    fn relocate(&mut self, walk: &mut Walk) {
+        each!(self, collection => collection.relocate(walk));
     }
 }

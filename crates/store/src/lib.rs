@@ -46,6 +46,7 @@
 //! | Snapshot blocks and backup images | [`pages`], [`image`] |
 //! | `WATCH`, blocked clients and keyspace events | [`watches`], [`waiters`], [`events`] |
 //! | Eviction | [`eviction`], [`access_stats`] |
+//! | Defragmentation | [`relocation`] |
 //! | Eventually consistent tables | [`eventual`] |
 //! | Utilities | [`glob`], [`number`], [`varint`] |
 
@@ -73,6 +74,7 @@ mod memory;
 pub mod number;
 pub mod packed;
 pub mod pages;
+pub mod relocation;
 pub mod set;
 mod shared;
 mod sorted;

@@ -24,6 +24,7 @@ mod tree;
 
 use crate::SMALL_BLOCKS;
 use crate::packed::{Element, EntryRun, Iter};
+use crate::relocation::{Relocate, Walk};
 use block::ListBlock;
 use quorate_base::error::Damaged;
 use std::iter::FusedIterator;
@@ -456,6 +457,12 @@ impl DoubleEndedIterator for ListElements<'_> {
 
 impl ExactSizeIterator for ListElements<'_> {}
 impl FusedIterator for ListElements<'_> {}
+
+impl Relocate for LongList {
+    fn relocate(&mut self, walk: &mut Walk) {
+        walk.parts(&mut [&mut self.head, &mut self.body, &mut self.tail]);
+    }
+}
 
 #[cfg(test)]
 mod tests;

@@ -9,6 +9,7 @@
 //! through a `&mut` to the sole owner.
 
 use crate::memory::prefetch;
+use crate::relocation::{Relocate, Walk};
 use std::alloc::{Layout, alloc, dealloc, handle_alloc_error};
 use std::marker::PhantomData;
 use std::ops::Deref;
@@ -210,6 +211,20 @@ impl<T> Drop for SharedSlice<T> {
 impl From<&[u8]> for SharedSlice<u8> {
     fn from(bytes: &[u8]) -> SharedSlice<u8> {
         SharedSlice::build(bytes.len(), |at| bytes[at])
+    }
+}
+
+impl<T: Relocate + Clone + Default> Relocate for SharedSlice<T> {
+    fn relocate(&mut self, walk: &mut Walk) {
+        if walk.skips(!self.is_sole()) {
+            return;
+        }
+        if std::mem::needs_drop::<T>() {
+            self.make_mut().relocate(walk);
+        }
+        if walk.claim(self.heap()) {
+            self.resize(self.len());
+        }
     }
 }
 

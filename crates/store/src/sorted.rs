@@ -60,6 +60,7 @@ mod slab;
 mod tree;
 
 use crate::key::KeyHasher;
+use crate::relocation::{Relocate, Walk};
 use index::{Index, fingerprint};
 pub(crate) use leaf::ScoredMember;
 use leaf::{OrderBoundary, Tie};
@@ -483,6 +484,12 @@ impl<'a> DoubleEndedIterator for Entries<'a> {
 
 impl ExactSizeIterator for Entries<'_> {}
 impl FusedIterator for Entries<'_> {}
+
+impl Relocate for SortedSet {
+    fn relocate(&mut self, walk: &mut Walk) {
+        walk.parts(&mut [&mut self.tree, &mut self.index]);
+    }
+}
 
 #[cfg(test)]
 mod tests;

@@ -34,6 +34,7 @@ pub use group::{
 };
 pub use log::{EntryLog, EntryRange, EntryRangeBack, Trim};
 
+use crate::relocation::{Relocate, Walk};
 use crate::varint::{take_bytes, take_varint};
 use group::Groups;
 use quorate_base::ids::Millis;
@@ -299,6 +300,12 @@ impl Stream {
 /// leaders' clocks may differ.
 pub fn idle(now: Millis, since: Millis) -> u64 {
     now.0.saturating_sub(since.0)
+}
+
+impl Relocate for Stream {
+    fn relocate(&mut self, walk: &mut Walk) {
+        walk.parts(&mut [&mut self.log, &mut self.groups]);
+    }
 }
 
 #[cfg(test)]

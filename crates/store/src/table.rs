@@ -51,6 +51,7 @@ use crate::item::{Item, ItemRef};
 use crate::key::slot_in;
 use crate::large::Large;
 use crate::memory::prefetch;
+use crate::relocation::{Relocate, Walk};
 pub(crate) use blocks::SlotBlock;
 use cell::Cell;
 pub use copying::CopyPurpose;
@@ -481,6 +482,12 @@ impl Lookahead<'_> {
 #[cold]
 fn stale(place: CellPosition) -> ! {
     unreachable!("no item at {place:?}");
+}
+
+impl Relocate for Table {
+    fn relocate(&mut self, walk: &mut Walk) {
+        self.segments.relocate(walk);
+    }
 }
 
 #[cfg(test)]

@@ -1,9 +1,9 @@
 //! The Bucket's part in the node's memory accounting. The core decides when to reject or evict.
 
 use super::Bucket;
-use crate::actors::messages::bucket::RemoteMemory;
+use crate::actors::messages::bucket::{Defragment, RemoteMemory};
 use crate::actors::messages::peer::SendPacket;
-use actix::{Context, Handler};
+use actix::{Context, Handler, MessageResult};
 use quorate_base::ids::{Now, TableIndex, TableSet};
 use quorate_batch::refusal::Refusal;
 use quorate_commands::settings::Settings;
@@ -137,5 +137,18 @@ impl Handler<RemoteMemory> for Bucket {
     fn handle(&mut self, RemoteMemory(node, report): RemoteMemory, _: &mut Context<Self>) {
         let now = self.now();
         self.core.memory.on_report(&self.core.partitions, node, &report, now);
+    }
+}
+
+impl Handler<Defragment> for Bucket {
+    type Result = MessageResult<Defragment>;
+
+    fn handle(&mut self, Defragment(mut walk): Defragment, _: &mut Context<Self>) -> Self::Result {
+        self.core.partitions.relocate(&mut walk);
+        if !walk.is_paused() {
+            // Only its own thread can release an empty page that the allocator has kept for reuse.
+            release_free_memory();
+        }
+        MessageResult(walk)
     }
 }

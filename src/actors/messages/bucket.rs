@@ -31,6 +31,7 @@ use quorate_partition::replica::{Inheritance, Replica};
 use quorate_partition::snapshots::FromSnapshotStore;
 use quorate_pubsub::WorkerId;
 use quorate_pubsub::updates::SubscriptionUpdate;
+use quorate_store::relocation::Walk;
 use quorate_store::waiters::{PendingKeys, RollCall, Waiter};
 use quorate_txn::protocol::{Ticket, ToPartition};
 use quorate_wal::{Records, Snapshot};
@@ -42,13 +43,18 @@ address! {
     /// The address of a Bucket.
     BucketAddress:
     AddMonitor, ApplySubscriptions, AuthenticateHttp, BucketQuery, BumpIncarnation, CallRoll, Connect,
-    ConnectConsole, CutOff, DeliverMessages, Digested, DisconnectClients, DiskBusy, Drain, DropReplicas, Execute, Fetched, FlushPubSub,
+    ConnectConsole, CutOff, Defragment, DeliverMessages, Digested, DisconnectClients, DiskBusy, Drain, DropReplicas, Execute, Fetched, FlushPubSub,
     FlushRedirected, ForPartitions, Granted, HandOver, HoldWrites, Inherit,
     Vacate, Invalidate, NodeBusy, NodeDown, NodePaused, NodeReaches,
     NodeSuspected, NodeUp, Observe, Persisted, Pinned, PlaceReplica, Preferred, PubSubAck, Raft, RecordHostAction, RemoteMemory,
     ReplicasAnnounced, ReportLeaders, ReportWorkload, ResolveReplicas, RollReply, RunHttpCommand, SetMap, SetMetrics,
     SetReadiness, SetSettings, SetStats, SetUsers, ShowDenials, SnapshotEvent, Wake,
 }
+
+/// A request to take the next step of defragmentation. The reply is the walk after that step.
+#[derive(Message)]
+#[rtype(result = "Walk")]
+pub struct Defragment(pub Walk);
 
 /// A follower's progress in the comparison of a partition's replicas.
 #[derive(Message)]

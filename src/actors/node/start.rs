@@ -276,7 +276,7 @@ pub async fn start(
         let archiver = Archiver { router: router.clone(), env, config, key };
         thread.spawn(|| archiver.run(formed_id));
     }
-    actix_rt::spawn(router.memory.clone().govern(env));
+    actix_rt::spawn(router.memory.clone().govern(env, router.buckets.clone()));
     actix_rt::spawn(metrics::answer(http_requests, metrics.clone(), router.clone()));
     let log = actors.disk.map(|(log, _)| log);
     Ok(Node {

@@ -15,6 +15,7 @@ use quorate_base::ids::PartitionId;
 use quorate_base::partition_map::PartitionMap;
 use quorate_base::rules::{Rule, enabled};
 use quorate_batch::machine::StateMachine;
+use quorate_store::relocation::Walk;
 use std::collections::BTreeSet;
 
 /// The number of ticks between two visits of a dormant partition.
@@ -243,6 +244,13 @@ impl<M: StateMachine> PartitionSet<M> {
     #[inline]
     pub fn needs_raft_ticks(&self) -> bool {
         self.needs_raft_ticks
+    }
+
+    /// Takes one step of a walk that [defragments](quorate_store::relocation) all partitions.
+    pub fn relocate(&mut self, walk: &mut Walk) {
+        walk.children(&mut self.held, |one, walk| {
+            one.partition.local.replica.tables_mut().keyspace.relocate(walk);
+        });
     }
 
     /// Returns whether all partitions are dormant.

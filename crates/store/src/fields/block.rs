@@ -26,6 +26,7 @@
 
 use crate::key::KeyHasher;
 use crate::memory::class;
+use crate::relocation::{Relocate, Walk};
 use quorate_base::ids::Millis;
 use std::sync::Arc;
 
@@ -561,4 +562,16 @@ fn sum(words: impl Iterator<Item = u64>) -> usize {
     const EVEN: u64 = 0x00ff_00ff_00ff_00ff;
     let pairs: u64 = words.map(|word| (word & EVEN) + (word >> 8 & EVEN)).sum();
     (pairs.wrapping_mul(0x0001_0001_0001_0001) >> 48) as usize
+}
+
+impl<const COLUMNS: usize> Relocate for Block<COLUMNS> {
+    fn relocate(&mut self, walk: &mut Walk) {
+        walk.parts(&mut [&mut self.bytes, &mut self.out_of_line]);
+    }
+}
+
+impl Relocate for OutOfLineParts {
+    fn relocate(&mut self, walk: &mut Walk) {
+        self.parts.relocate(walk);
+    }
 }

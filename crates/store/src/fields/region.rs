@@ -8,6 +8,7 @@
 use super::block::{Block, BlockPosition, NEVER, StoredField, capacity_for, least_of};
 use crate::SMALL_BLOCKS;
 use crate::key::KeyHasher;
+use crate::relocation::{Relocate, Walk};
 use quorate_base::ids::Millis;
 
 /// The size in bytes above which a block splits. A full block fills a 2 KiB allocation.
@@ -62,7 +63,7 @@ pub(super) fn update_minimum(
 }
 
 /// A sequence of blocks in hash order.
-#[derive(Clone)]
+#[derive(Clone, Default)]
 pub(super) struct Region<const COLUMNS: usize> {
     /// The first hash prefix covered by each block.
     starts: Vec<u32>,
@@ -294,5 +295,11 @@ impl<const COLUMNS: usize> Region<COLUMNS> {
             let earliest_expiry = block.iter().filter_map(|element| element.expires).min();
             assert_eq!(earliest_expiry.unwrap_or(NEVER), block.earliest_expiry());
         }
+    }
+}
+
+impl<const COLUMNS: usize> Relocate for Region<COLUMNS> {
+    fn relocate(&mut self, walk: &mut Walk) {
+        walk.parts(&mut [&mut self.starts, &mut self.blocks]);
     }
 }

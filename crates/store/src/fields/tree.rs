@@ -8,6 +8,7 @@ use super::block::{BlockPosition, NEVER, StoredField};
 use super::region::{Region, place, range_of, update_minimum};
 use crate::SMALL_BLOCKS;
 use crate::key::KeyHasher;
+use crate::relocation::{Relocate, Walk};
 use quorate_base::ids::Millis;
 use std::sync::Arc;
 
@@ -359,4 +360,11 @@ fn skip(rank: &mut usize, lens: impl Iterator<Item = usize>) -> Option<usize> {
         *rank -= len;
     }
     None
+}
+
+impl<const COLUMNS: usize> Relocate for HashTree<COLUMNS> {
+    fn relocate(&mut self, walk: &mut Walk) {
+        walk.parts(&mut [&mut self.starts, &mut self.regions]);
+        walk.move_buffer(&mut self.summaries);
+    }
 }

@@ -12,6 +12,7 @@
 use super::{BLOCK_BYTES, ListEnd};
 use crate::memory::class;
 use crate::packed::{Element, EntryRun};
+use crate::relocation::{Relocate, Walk};
 use crate::shared::{OWNERS_BYTES, SharedSlice};
 use std::ops::Range;
 
@@ -235,6 +236,12 @@ impl ListBlock {
         }
         let at = place(self.bytes.len());
         (self.start, self.end) = (at as u32, (at + end - start) as u32);
+    }
+}
+
+impl Relocate for ListBlock {
+    fn relocate(&mut self, walk: &mut Walk) {
+        self.bytes.relocate(walk);
     }
 }
 

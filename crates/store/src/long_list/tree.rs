@@ -17,6 +17,7 @@
 use super::block::ListBlock;
 use super::{BLOCK_BYTES, ListEnd};
 use crate::SMALL_BLOCKS;
+use crate::relocation::{Relocate, Walk};
 use std::cmp::Ordering;
 use std::sync::Arc;
 
@@ -279,6 +280,15 @@ impl BlockTree {
                 }
                 block
             }
+        }
+    }
+}
+
+impl Relocate for BlockTree {
+    fn relocate(&mut self, walk: &mut Walk) {
+        match self {
+            BlockTree::Block(block) => block.relocate(walk),
+            BlockTree::Node(node) => node.children.relocate(walk),
         }
     }
 }

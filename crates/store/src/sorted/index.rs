@@ -33,6 +33,7 @@ use super::slab::Rows;
 use crate::cursor::{Cursor, PREFIX_BITS, TAG_BITS};
 use crate::key::KeyHasher;
 use crate::memory::{class, prefetch};
+use crate::relocation::{Relocate, Walk};
 use crate::shared::{OWNERS_BYTES, SharedSlice};
 use smallvec::SmallVec;
 
@@ -710,6 +711,18 @@ impl IndexSegment {
         assert_eq!(len, self.len as usize);
         assert!(len * 7 <= self.cells.len() * 6);
         len
+    }
+}
+
+impl Relocate for Index {
+    fn relocate(&mut self, walk: &mut Walk) {
+        walk.parts(&mut [&mut self.directory, &mut self.segments]);
+    }
+}
+
+impl Relocate for IndexSegment {
+    fn relocate(&mut self, walk: &mut Walk) {
+        self.cells.relocate(walk);
     }
 }
 

@@ -16,6 +16,7 @@
 
 use super::slab::Slab;
 use crate::memory::{class, prefetch};
+use crate::relocation::{Relocate, Walk};
 use crate::shared::{OWNERS_BYTES, SharedSlice};
 use std::cmp::Ordering;
 use std::ops::Range;
@@ -562,3 +563,9 @@ const LEAVES_PER_CHUNK: usize = 256;
 
 /// All leaves of a set, by number.
 pub(super) type LeafSlab = Slab<Leaf, LEAVES_PER_CHUNK>;
+
+impl Relocate for Leaf {
+    fn relocate(&mut self, walk: &mut Walk) {
+        walk.parts(&mut [&mut self.columns, &mut self.longs]);
+    }
+}

@@ -4,6 +4,7 @@
 //! instead. Clones share the chunks and the chunk list, so cloning is nearly free. The first write
 //! after a clone copies the list and the chunk that it changes.
 
+use crate::relocation::{Relocate, Walk};
 use crate::shared::SharedSlice;
 use std::ops::{Index, IndexMut};
 
@@ -200,5 +201,17 @@ impl<T: Clone, const CHUNK: usize> IndexMut<u32> for Slab<T, CHUNK> {
     #[inline]
     fn index_mut(&mut self, number: u32) -> &mut T {
         &mut self.rows[number as usize]
+    }
+}
+
+impl<T: Relocate + Clone + Default, const CHUNK: usize> Relocate for Rows<T, CHUNK> {
+    fn relocate(&mut self, walk: &mut Walk) {
+        self.chunks.relocate(walk);
+    }
+}
+
+impl<T: Relocate + Clone + Default, const CHUNK: usize> Relocate for Slab<T, CHUNK> {
+    fn relocate(&mut self, walk: &mut Walk) {
+        walk.parts(&mut [&mut self.rows, &mut self.free]);
     }
 }

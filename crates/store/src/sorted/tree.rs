@@ -14,6 +14,7 @@ use super::TreeShape;
 use super::index::{Index, fingerprint};
 use super::leaf::{Leaf, LeafSlab, NONE, OrderBoundary, ScoredMember, Tie};
 use super::slab::Slab;
+use crate::relocation::{Relocate, Walk};
 use crate::shared::SharedSlice;
 use smallvec::SmallVec;
 use std::ops::Range;
@@ -720,6 +721,24 @@ impl Inner {
             counts: self.counts.split_off(at),
             nodes: self.nodes.split_off(at),
         }
+    }
+}
+
+impl Relocate for Tree {
+    fn relocate(&mut self, walk: &mut Walk) {
+        walk.parts(&mut [&mut self.leaves, &mut self.inners]);
+    }
+}
+
+impl Relocate for Inner {
+    fn relocate(&mut self, walk: &mut Walk) {
+        walk.parts(&mut [&mut self.separators, &mut self.counts, &mut self.nodes]);
+    }
+}
+
+impl Relocate for Separator {
+    fn relocate(&mut self, walk: &mut Walk) {
+        self.member.relocate(walk);
     }
 }
 

@@ -24,6 +24,7 @@
 use super::tree::TreeBlock;
 use super::{EntryFields, EntryId, StreamEntry};
 use crate::memory::class;
+use crate::relocation::{Relocate, Walk};
 use crate::varint::{put_bytes, put_varint, take_bytes, take_varint, varint_len};
 use quorate_base::error::Damaged;
 
@@ -427,5 +428,11 @@ impl<'a> Iterator for BlockEntries<'a> {
         let (mut names, common) = (self.names, head & 2 == 0);
         let left = take_varint(if common { &mut names } else { &mut body }).unwrap_or(0);
         Some(StreamEntry { id, fields: EntryFields { names: common.then_some(names), body, left } })
+    }
+}
+
+impl Relocate for EntryBlock {
+    fn relocate(&mut self, walk: &mut Walk) {
+        self.bytes.relocate(walk);
     }
 }

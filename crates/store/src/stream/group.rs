@@ -6,6 +6,7 @@
 use super::map::SharedMap;
 use super::tree::Probe;
 use super::{EntryId, EntryLog, increment};
+use crate::relocation::{Relocate, Walk};
 use quorate_base::ids::Millis;
 use std::cmp::Ordering;
 use std::sync::Arc;
@@ -477,5 +478,18 @@ impl GroupMut<'_> {
         self.groups.disown(delivery.consumer, id);
         self.group.pending -= 1;
         true
+    }
+}
+
+impl Relocate for Groups {
+    fn relocate(&mut self, walk: &mut Walk) {
+        walk.parts(&mut [
+            &mut self.groups,
+            &mut self.consumers,
+            &mut self.numbers,
+            &mut self.pending,
+            &mut self.owned,
+            &mut self.by_time,
+        ]);
     }
 }

@@ -3,6 +3,7 @@
 use super::block::{BlockEntries, BlockSize, EntryBlock};
 use super::tree::SharedTree;
 use super::{COUNTER_MAX, EntryId, StreamEntry, increment};
+use crate::relocation::{Relocate, Walk};
 use quorate_base::error::Damaged;
 
 /// A stream's entries, and the ids and counters that outlive deleted entries.
@@ -345,5 +346,11 @@ impl<'a> Iterator for EntryRangeBack<'a> {
             let before = self.log.blocks.before(&self.block?.first_id());
             self.enter(before);
         }
+    }
+}
+
+impl Relocate for EntryLog {
+    fn relocate(&mut self, walk: &mut Walk) {
+        self.blocks.relocate(walk);
     }
 }

@@ -3,6 +3,7 @@
 use super::tree::{Probe, SharedTree, TreeBlock};
 use crate::SMALL_BLOCKS;
 use crate::memory::class;
+use crate::relocation::{Relocate, Walk};
 
 /// The row count at which a block splits.
 const ROWS: usize = if SMALL_BLOCKS { 8 } else { 64 };
@@ -270,5 +271,18 @@ impl<'a, K: Ord + Clone, V: Clone> Iterator for MapRowsFrom<'a, K, V> {
         let (row, rest) = self.rows.split_first()?;
         self.rows = rest;
         Some(row)
+    }
+}
+
+impl<K: Ord + Clone, V: Clone> Relocate for SharedMap<K, V> {
+    fn relocate(&mut self, walk: &mut Walk) {
+        self.tree.relocate(walk);
+    }
+}
+
+impl<K, V> Relocate for MapRows<K, V> {
+    fn relocate(&mut self, walk: &mut Walk) {
+        // The only blocks of a row are names, which several maps share.
+        walk.move_buffer(&mut self.rows);
     }
 }

@@ -10,6 +10,7 @@
 
 use crate::SMALL_BLOCKS;
 use crate::memory::class;
+use crate::relocation::{Relocate, Walk};
 use std::cmp::Ordering;
 use std::sync::Arc;
 
@@ -94,6 +95,12 @@ enum EditOutcome<B: TreeBlock> {
 impl<B: TreeBlock> Default for SharedTree<B> {
     fn default() -> Self {
         SharedTree { root: None, bytes: 0 }
+    }
+}
+
+impl<B: TreeBlock> Default for StreamNode<B> {
+    fn default() -> Self {
+        StreamNode::Inner(Vec::new())
     }
 }
 
@@ -538,5 +545,26 @@ fn shrink<B: TreeBlock>(node: Arc<StreamNode<B>>) -> Option<Arc<StreamNode<B>>> 
     match Arc::into_inner(node) {
         Some(StreamNode::Inner(children)) => Some(Arc::new(StreamNode::Inner(children))),
         _ => None,
+    }
+}
+
+impl<B: TreeBlock + Relocate> Relocate for SharedTree<B> {
+    fn relocate(&mut self, walk: &mut Walk) {
+        self.root.relocate(walk);
+    }
+}
+
+impl<B: TreeBlock + Relocate> Relocate for StreamNode<B> {
+    fn relocate(&mut self, walk: &mut Walk) {
+        match self {
+            StreamNode::Block(block) => block.relocate(walk),
+            StreamNode::Inner(children) => children.relocate(walk),
+        }
+    }
+}
+
+impl<B: TreeBlock + Relocate> Relocate for Child<B> {
+    fn relocate(&mut self, walk: &mut Walk) {
+        self.node.relocate(walk);
     }
 }

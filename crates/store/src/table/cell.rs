@@ -2,6 +2,7 @@
 //! [marks](super::copying).
 
 use crate::item::{ITEM_ALIGN, Item, ItemRef};
+use crate::relocation::{Relocate, Walk};
 use std::ptr::{self, NonNull};
 
 /// The bit position of the tag. User-space pointers have at most 48 bits on the supported 64-bit
@@ -126,5 +127,11 @@ impl Drop for Cell {
     #[inline]
     fn drop(&mut self) {
         drop(self.take());
+    }
+}
+
+impl Relocate for Cell {
+    fn relocate(&mut self, walk: &mut Walk) {
+        self.edit(|item| item.relocate(walk));
     }
 }

@@ -15,6 +15,7 @@
 use super::cell::Cell;
 use super::prefetch;
 use crate::item::{Item, ItemRef};
+use crate::relocation::{Relocate, Walk};
 
 /// The minimum capacity of a segment, in cells.
 pub(super) const CELLS_MIN: usize = 16;
@@ -297,5 +298,13 @@ impl Segment {
         assert_eq!(len, self.len as usize);
         assert!(len * 5 <= self.cells.len() * 4, "overfull: {len} of {}", self.cells.len());
         len
+    }
+}
+
+impl Relocate for Segment {
+    fn relocate(&mut self, walk: &mut Walk) {
+        let mut cells = std::mem::take(&mut self.cells).into_vec();
+        cells.relocate(walk);
+        self.cells = cells.into_boxed_slice();
     }
 }

@@ -8,6 +8,7 @@ use super::sizes::TableSizes;
 use crate::digest::PartialDigest;
 use crate::item::{Item, ItemRef};
 use crate::key::{KeyHasher, KeyRef};
+use crate::relocation::{Relocate, Walk};
 use crate::table::TableCursor;
 use crate::table::{CellPosition, CopyPurpose, Lookahead, Table};
 use crate::value::Value;
@@ -381,6 +382,16 @@ impl Keyspace {
             self.retired.swap_remove(at);
         }
         true
+    }
+
+    /// Continues a walk that [defragments](crate::relocation) the tables.
+    pub fn relocate(&mut self, walk: &mut Walk) {
+        walk.keeps_shared = self.all_in_memory().any(Table::has_active_copy);
+        walk.children(&mut self.tables, |table, walk| {
+            if let Some(table) = table {
+                Table::relocate(table, walk);
+            }
+        });
     }
 
     /// Frees all cleared tables at once.
