@@ -35,6 +35,7 @@ use quorate_wal::{
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::time::Instant;
 
 /// The number of raft ticks between heartbeats.
@@ -46,6 +47,9 @@ const STEP_BYTES: u64 = 256 << 10;
 
 /// The number of bytes of log that are read and applied at a time.
 const REPLAY_BYTES: usize = 1 << 20;
+
+/// The shortest time between two log lines about a recovery's progress.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The state recovered from a node's data directory.
 pub struct RecoveredState {
@@ -70,6 +74,7 @@ pub struct RecoveredState {
     /// The keys for the children that have neither.
     inheritances: Vec<Inheritance>,
     begun: Instant,
+    last_progress: Instant,
     /// The number of log records read. `torn` describes the torn tail that was truncated, if any.
     records: u64,
     torn: Option<Torn>,
@@ -168,6 +173,7 @@ fn try_open(
         groups: found.groups,
         latest,
         begun,
+        last_progress: begun,
         records: found.records,
         torn: found.torn,
         partitions: 0,
@@ -654,6 +660,7 @@ impl RecoveredState {
     ) -> Result<()> {
         let (id, incarnation) = (logged.id, self.incarnation);
         let latest = self.latest.remove(&id);
+        self.log_progress(format_args!("partition {id}"));
         let restored = match &latest {
             Some(snapshot) => Some(restore(config, self.snapshots.read(snapshot)?, id, hasher)?),
             None => None,
@@ -685,6 +692,7 @@ impl RecoveredState {
                 self.log.read_entries(id, next, checkpoint.saturating_add(1), REPLAY_BYTES)?;
             let committed = recovered.replay(&setup, chunk).map_err(invalid)?;
             bucket.replay(id, &committed).map_err(invalid)?;
+            self.log_progress(format_args!("partition {id}, at entry {next} of {checkpoint}"));
         }
         self.pass_keys_on(bucket, &setup, &mut recovered).map_err(invalid)?;
         let next = recovered.applied() + 1;
@@ -700,6 +708,15 @@ impl RecoveredState {
         }
         release_free_memory();
         Ok(())
+    }
+
+    /// Logs the current `place` of a long recovery, at most once per [`PROGRESS_INTERVAL`].
+    fn log_progress(&mut self, place: std::fmt::Arguments<'_>) {
+        if self.last_progress.elapsed() >= PROGRESS_INTERVAL {
+            self.last_progress = Instant::now();
+            let (begun, total) = (self.partitions, self.directory.held().len());
+            log::info!(target: "log", "replaying {place}; {begun} of {total} partitions are loaded");
+        }
     }
 
     /// Takes the keys from a replayed partition that a split or merge has sealed, and retains them
@@ -869,9 +886,9 @@ fn setup(
     setup
 }
 
-/// Divides a node-wide byte limit evenly among the node's logged partitions. A node that has fewer
+/// Divides a node-wide limit evenly among the node's logged partitions. A node that has fewer
 /// than its share is expected to receive it.
-pub fn per_partition_limit(map: &ClusterMap, node: NodeId, bytes: u64) -> u64 {
+pub fn per_partition_limit(map: &ClusterMap, node: NodeId, limit: u64) -> u64 {
     let is_logged = |id| {
         map.schema.class_of(id).is_some_and(Class::is_logged)
             && map.schema.is_in(id, Stage::Serving)
@@ -879,5 +896,5 @@ pub fn per_partition_limit(map: &ClusterMap, node: NodeId, bytes: u64) -> u64 {
     let logged: Vec<_> = map.placement.iter().filter(|(id, _)| is_logged(*id)).collect();
     let held = logged.iter().filter(|(id, _)| map.placement.holds(*id, node)).count();
     let share = logged.iter().map(|(_, one)| one.replicas.len()).sum::<usize>() / map.members.len();
-    bytes / held.max(share).max(1) as u64
+    limit / held.max(share).max(1) as u64
 }

@@ -336,6 +336,7 @@ async fn launch(
         },
         disk_space: quorate_sys::process::disk_space,
         occupied_bytes,
+        stopwatch: quorate_sys::clock::nanos,
         thread_cpu_ms: || ThreadClock::current().ms(),
         started,
         process_id: std::process::id(),

@@ -128,6 +128,9 @@ pub struct Script {
     /// The size of the disk in bytes, if the node can read it. [`Condition::FullDisk`] comes
     /// unannounced.
     pub disk_size: Cell<Option<u64>>,
+    /// The time that a write seems to take when the node measures it. No simulated time passes.
+    pub write_time: Cell<Duration>,
+    stopwatch: Cell<u64>,
 }
 
 /// A protocol step at which a node stops.
@@ -376,6 +379,12 @@ impl Machine {
         self.script.as_ref()?.disk_size.get()
     }
 
+    fn read_stopwatch(&self) -> u64 {
+        let Some(script) = &self.script else { return 0 };
+        script.stopwatch.update(|nanos| nanos + script.write_time.get().as_nanos() as u64);
+        script.stopwatch.get()
+    }
+
     fn disk_space(&self) -> Option<(u64, u64)> {
         let size = self.disk_size()?;
         Some((size.saturating_sub(self.disk.borrow().bytes()), size))
@@ -595,6 +604,7 @@ async fn serve(
         open_store: |url, _| crate::object_store::open(url),
         disk_space: |_| with_running(Machine::disk_space),
         occupied_bytes: |_| with_running(Machine::occupied_bytes),
+        stopwatch: || with_running(Machine::read_stopwatch),
         thread_cpu_ms: || None,
         started: clock().wall,
         process_id: id.0.into(),

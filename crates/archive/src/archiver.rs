@@ -591,7 +591,7 @@ impl LogWriter<'_> {
             return Some(false);
         }
         if chain.end.position == end.position {
-            chain.end = end.clone();
+            draft.reach(id, end);
         } else if (chain.end.position.index > end.position.index
             || matches!(response, Response::Pending))
             && behind_since.elapsed() < BEHIND_MAX

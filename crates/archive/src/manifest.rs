@@ -27,6 +27,11 @@ pub const GAP_MS: u64 = 10_000;
 /// that is more.
 const REPLAY_BYTES: u64 = 1 << 30;
 
+/// A restore replays for at most about this many ms, or for 1 ms per [`LOADED_BYTES_PER_MS`] of snapshots
+/// if that is longer. Downloading and loading a snapshot takes at least half as long.
+const REPLAY_MS: u64 = 8_000;
+const LOADED_BYTES_PER_MS: u64 = 250_000;
+
 /// The contents of an object in the directory `log`.
 #[derive(Debug)]
 pub struct Segment {
@@ -36,7 +41,7 @@ pub struct Segment {
     pub runs: Vec<(PartitionId, LogRun)>,
 }
 
-/// A place in the archive's log, in three units.
+/// A place in the archive's log, in four units.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Mark {
     /// The number of the segment.
@@ -46,6 +51,9 @@ pub struct Mark {
     pub uptime: u64,
     /// The bytes of all entries so far.
     pub volume: u64,
+    /// The estimated time in ms to replay all entries so far.
+    #[serde(default)]
+    pub replay_ms: u64,
 }
 
 /// The state of the archive after one segment.
@@ -489,6 +497,16 @@ impl Manifest {
         }
     }
 
+    /// Records that a chain has all entries up to `end`.
+    pub(crate) fn reach(&mut self, id: PartitionId, end: &LogEnd) {
+        let Some(chain) = self.chains.0.get_mut(&id) else { return };
+        let ((old_term, before), (term, after)) = (chain.end.replay_ms, end.replay_ms);
+        if term == old_term {
+            self.mark.replay_ms = self.mark.replay_ms.saturating_add(after.saturating_sub(before));
+        }
+        chain.end = end.clone();
+    }
+
     /// Moves a chain to `end`, although the entries up to there are lost. The chain then needs a
     /// snapshot.
     pub(crate) fn skip(&mut self, id: PartitionId, end: &LogEnd) {
@@ -635,6 +653,9 @@ impl Manifest {
             self.mark.uptime.saturating_sub(since.uptime) > span_ms
                 || self.mark.volume.saturating_sub(since.volume)
                     > stored.saturating_mul(2).max(REPLAY_BYTES)
+                || self.mark.replay_ms.saturating_sub(since.replay_ms)
+                    > REPLAY_MS.max(stored / LOADED_BYTES_PER_MS)
+                    && enabled(Rule::SlowArchivesGetSnapshots)
         };
         let restorable = self.chains.restorable();
         let is_due = |(id, chain): &(&PartitionId, &Chain)| {

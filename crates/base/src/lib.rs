@@ -34,7 +34,8 @@
 //!   assigns them their partitions.
 //! - [`error`] has the shared errors, such as an invalid configuration or a corrupt file.
 //! - [`eviction`] names the eviction policies.
-//! - [`governor`] divides a node's memory, and [`meter`] measures it.
+//! - [`governor`] divides a node's memory, and [`meter`] measures it. [`fragmentation`] decides when
+//!   to compact it.
 //! - [`node`] describes a node's addresses.
 //! - [`partition_map`] looks up a value by partition id.
 //! - [`rules`] lists the protocol rules. A test can disable one rule to prove that the simulator

@@ -237,6 +237,8 @@ SealedPartitionsKeepOutcomes,
     PopRunsRespectQueues,
 
     // The archive.
+    /// The archive stores new snapshots when its log would be slow to replay.
+    SlowArchivesGetSnapshots,
     /// A cut is not restorable while it needs a split or merged partition whose last entries are
     /// missing.
     CutsExcludeFormerPartitions,
@@ -449,6 +451,10 @@ SealedPartitionsKeepOutcomes,
 
     // Storage.
 
+    /// A log that is slow to replay causes a snapshot, however small it is.
+    SlowLogsCauseSnapshots,
+    /// A follower that has missed such a log gets the snapshot instead.
+    SlowLogsAreWithheld,
     /// The WAL writer syncs the records of a durable class.
     LogIsSynced,
     /// The WAL writer acknowledges the records of a durable class only after their sync has

@@ -372,6 +372,23 @@ impl TxnCost {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CostLimit;
 
+/// Calls `run`, which runs an operation. If that is a write, its time counts towards the tables'
+/// [timer](quorate_store::tables::WriteTimer).
+#[inline(always)]
+pub fn timed<M: StateMachine, T>(
+    op: &Op<'_>,
+    tables: &mut Tables,
+    run: impl FnOnce(&mut Tables) -> T,
+) -> T {
+    let is_timed = tables.timer.stopwatch.is_some() && M::access(op.head.code) == Access::Write;
+    let lap = if is_timed { tables.timer.start(M::is_heavy(op)) } else { None };
+    let result = run(tables);
+    if let Some(lap) = lap {
+        tables.timer.stop(lap);
+    }
+    result
+}
+
 /// Returns the total size in bytes of the values of an operation's keys.
 pub fn value_bytes<M: StateMachine>(tables: &Tables, op: &Op<'_>) -> usize {
     let mut bytes = 0;

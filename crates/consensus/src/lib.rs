@@ -436,6 +436,25 @@ impl Group {
         self.evict_up_to(to.min(self.min_match_index()), self.retain_bytes.min(snapshot_bytes));
     }
 
+    /// Stops sending the entries up to `to`, which a durable snapshot covers. A follower that lacks them
+    /// gets the snapshot instead.
+    ///
+    /// Returns false, and changes nothing, while a follower is catching up with those entries. If its
+    /// log were replaced by a newer snapshot each time, it might never finish.
+    pub fn withhold_log(&mut self, to: u64) -> bool {
+        let raft = &self.raw.raft;
+        let is_catching_up = |(_, one): (_, &raft::Progress)| {
+            one.matched < to && (one.recent_active || one.state == raft::ProgressState::Snapshot)
+        };
+        if raft.state == StateRole::Leader && raft.prs().iter().any(is_catching_up) {
+            return false;
+        }
+        self.evict_up_to(to, 0);
+        let evicted = to.min(self.raw.store().base());
+        self.raw.mut_store().raise_floor(evicted);
+        true
+    }
+
     /// Returns the highest index that every replica is known to have, so that eviction can spare
     /// entries that a follower still needs. Returns `u64::MAX` if this replica is not the leader.
     fn min_match_index(&self) -> u64 {

@@ -83,6 +83,8 @@ pub(crate) struct LocalReplica<M> {
     /// The growth of the admitted writes that have not run yet.
     promises: Vec<Promise>,
     pub(crate) tail: LogTail,
+    /// The estimated time in ns to replay all entries that this process has applied.
+    pub(crate) replay_ns: u64,
     /// Whether a `CLIENT PAUSE` keeps expired keys in the tables. Reads still hide them.
     pub(crate) keeps_expired: bool,
 }
@@ -108,6 +110,7 @@ impl<M: StateMachine> LocalReplica<M> {
             budget: MemoryBudget::unlimited(),
             promises: Vec::new(),
             tail: LogTail::default(),
+            replay_ns: 0,
             keeps_expired: false,
         }
     }
@@ -330,6 +333,7 @@ impl<M: StateMachine> LocalReplica<M> {
         let applied = self.replica.txns.intents().iter().filter(|(_, intent)| intent.is_applied());
         LogEnd {
             position: self.tail.end(),
+            replay_ms: (self.term.0, self.replay_ns / 1_000_000),
             mebibytes: self.replica.tables().keyspace.sizes().total() as u64 >> 20,
             committed: applied.map(|(txn, _)| *txn).collect(),
             is_sealed: self.replica.tables().restrictions.seal().is_some(),

@@ -12,12 +12,17 @@
 //! Copying all keys at once would stall clients and double the memory. The partition instead copies
 //! chunks (`Piece`), at most three ahead of the store's writes, and serves requests in between.
 //! Once the snapshot is durable, the log that it covers can be discarded from memory and disk.
+//!
+//! A snapshot is due when the log is large, or when its replay would be slow. For example, 300 rounds of
+//! `SUNIONSTORE` and `DEL` log only 40 KB, but can take 6 s. The tables' [timer](quorate_store::tables::WriteTimer)
+//! provides that time.
 
 use crate::local::LocalReplica;
 use crate::replica::Replica;
 use bytes::Bytes;
 use quorate_base::error::Damaged;
-use quorate_base::ids::Now;
+use quorate_base::ids::{Now, TableIndex};
+use quorate_base::rules::{Rule, enabled};
 use quorate_batch::machine::StateMachine;
 use quorate_consensus::{IncomingSnapshot, OutgoingSnapshot, ReplicaId, SnapshotMeta};
 use quorate_store::tables::CopyPurpose;
@@ -50,6 +55,17 @@ const IDLE_LOG_EVERY_MS: u64 = 15_000;
 /// size when deciding whether a snapshot is due.
 const ENTRY_OVERHEAD: u64 = 48;
 
+/// The time in ns for which a node may replay its logs, unless its snapshots take longer to load.
+pub const REPLAY_NS: u64 = 4_000_000_000;
+
+/// The time in ns to read one entry at a restart, apart from the time of its writes.
+const ENTRY_NS: u64 = 1_000;
+
+/// The replay time in ns that each byte and each key of a snapshot allow. Both are a little less than
+/// twice the shortest time to load them.
+const REPLAY_NS_PER_BYTE: u64 = 1;
+const REPLAY_NS_PER_KEY: u64 = 200;
+
 /// The delay in ms before retrying after a snapshot could not be written.
 const RETRY_AFTER_MS: u64 = 10_000;
 
@@ -77,8 +93,8 @@ pub enum ToSnapshotStore {
     Piece {
         /// The chunk.
         bytes: Vec<u8>,
-        /// Whether the old values of changed keys pile up in memory, so that the store must not
-        /// pause.
+        /// Whether the store must not pause, because the old values of changed keys pile up in memory,
+        /// or because the log has become too slow to replay.
         is_urgent: bool,
     },
     /// The end of the snapshot. The store replies with [`FromSnapshotStore::Durable`].
@@ -177,6 +193,8 @@ struct SnapshotInProgress {
     /// The bytes of log applied between the previous snapshot and the start of this one. They are
     /// subtracted from the log growth once this snapshot is durable.
     since: u64,
+    /// The replica's [`LocalReplica::replay_ns`] at the start.
+    replay_ns: u64,
 }
 
 /// The snapshot state of one partition.
@@ -184,6 +202,12 @@ struct SnapshotInProgress {
 pub(crate) struct Snapshots<M> {
     /// Bytes of log applied since the last snapshot.
     since: u64,
+    /// The replica's [`LocalReplica::replay_ns`] at the last snapshot, and at the last one before which
+    /// followers can no longer get the log.
+    covered_ns: u64,
+    withheld_ns: u64,
+    /// This partition's share of [`REPLAY_NS`].
+    pub(crate) replay_share_ns: u64,
     /// The size of the last snapshot in bytes. The log normally grows by at least this much before
     /// the next snapshot.
     bytes: u64,
@@ -204,6 +228,9 @@ impl<M> Default for Snapshots<M> {
     fn default() -> Snapshots<M> {
         Snapshots {
             since: 0,
+            covered_ns: 0,
+            withheld_ns: 0,
+            replay_share_ns: REPLAY_NS,
             bytes: 0,
             requested: false,
             is_keyless: false,
@@ -221,9 +248,25 @@ fn token(meta: &SnapshotMeta) -> Bytes {
 }
 
 impl<M: StateMachine> Snapshots<M> {
-    /// Counts an applied entry of this size towards the next snapshot.
-    pub(crate) fn applied(&mut self, bytes: usize) {
+    /// Counts an applied entry of this size, and the time of its writes, towards the next snapshot.
+    pub(crate) fn applied(&mut self, local: &mut LocalReplica<M>, bytes: usize) {
         self.since += bytes as u64 + ENTRY_OVERHEAD;
+        let nanos = local.replica.tables_mut().timer.take();
+        local.replay_ns = local.replay_ns.saturating_add(nanos).saturating_add(ENTRY_NS);
+    }
+
+    /// Returns the replay time in ns from which a snapshot is due. It grows with the data, so that a large
+    /// partition does not spend most of its time on snapshots.
+    fn replay_limit(&self, local: &LocalReplica<M>) -> u64 {
+        let keys: usize =
+            TableIndex::all().map(|table| local.replica.tables().keyspace.len(table)).sum();
+        self.replay_share_ns.max(self.bytes * REPLAY_NS_PER_BYTE + keys as u64 * REPLAY_NS_PER_KEY)
+    }
+
+    /// Returns whether replaying the log since the last snapshot would take `percent` of the limit.
+    fn replay_reaches(&self, local: &LocalReplica<M>, percent: u64) -> bool {
+        let replay_ns = local.replay_ns - self.covered_ns;
+        replay_ns >= self.replay_share_ns && replay_ns >= self.replay_limit(local) / 100 * percent
     }
 
     /// Records the metadata and size of the snapshot from which the partition was recovered, and
@@ -259,8 +302,8 @@ impl<M: StateMachine> Snapshots<M> {
     }
 
     /// Returns whether a snapshot is due. It is due once the log has grown by both `after` bytes
-    /// and the size of the last snapshot, or consists mostly of obsolete writes. If memory is
-    /// `scarce`, the second case ignores its minimum interval.
+    /// and the size of the last snapshot, is slow to replay, or consists mostly of obsolete writes. If
+    /// memory is `scarce`, the last case ignores its minimum interval.
     pub(crate) fn is_due(
         &self,
         local: &LocalReplica<M>,
@@ -276,6 +319,7 @@ impl<M: StateMachine> Snapshots<M> {
         local.kind.has_log()
             && (self.since >= after.max(snapshot_bytes).max(1)
                 || has_other_keys
+                || self.replay_reaches(local, 100) && enabled(Rule::SlowLogsCauseSnapshots)
                 || self.log_is_mostly_obsolete(local, mono, scarce))
             && self.not_before <= mono
     }
@@ -374,27 +418,32 @@ impl<M: StateMachine> Snapshots<M> {
             is_keyless,
         });
         requests.push(ToSnapshotStore::Piece { bytes: piece, is_urgent: false });
-        let since = self.since;
-        self.in_progress =
-            Some(SnapshotInProgress { meta, unwritten: 1, copied: false, is_keyless, since });
+        let (since, replay_ns) = (self.since, local.replay_ns);
+        self.in_progress = Some(SnapshotInProgress {
+            meta,
+            unwritten: 1,
+            copied: false,
+            is_keyless,
+            since,
+            replay_ns,
+        });
     }
 
     /// Copies further chunks until the limit of unwritten chunks is reached.
     fn copy_chunks(&mut self, local: &mut LocalReplica<M>, requests: &mut Vec<ToSnapshotStore>) {
+        let is_overdue = self.replay_reaches(local, 125);
         // The store may acknowledge a chunk of a snapshot that has been abandoned.
         let Some(making) = &mut self.in_progress else { return };
         // The first chunk is small, so its acknowledgement fills the pipeline with several more.
         while !making.copied && making.unwritten < PIECES_MAX {
             let backlog = local.replica.tables().keyspace.copy_backlog(CopyPurpose::Snapshot);
-            let budget = PIECE_BYTES + backlog.min(BACKLOG_BYTES_MAX);
+            let is_urgent = is_overdue || backlog > BACKLOG_BYTES_MAX;
+            let budget = PIECE_BYTES + if is_urgent { BACKLOG_BYTES_MAX } else { backlog };
             let mut piece = Vec::with_capacity(budget + PIECE_BYTES / 4);
             making.copied = !local.replica.snapshot_step(&mut piece, budget);
             if !piece.is_empty() {
                 making.unwritten += 1;
-                requests.push(ToSnapshotStore::Piece {
-                    bytes: piece,
-                    is_urgent: backlog > BACKLOG_BYTES_MAX,
-                });
+                requests.push(ToSnapshotStore::Piece { bytes: piece, is_urgent });
             }
             if making.copied {
                 requests.push(ToSnapshotStore::End);
@@ -403,12 +452,21 @@ impl<M: StateMachine> Snapshots<M> {
     }
 
     fn on_durable(&mut self, local: &mut LocalReplica<M>, bytes: u64, mono: u64) -> Option<u64> {
-        let SnapshotInProgress { meta, since, is_keyless, .. } = self.in_progress.take()?;
+        let SnapshotInProgress { meta, since, replay_ns, is_keyless, .. } =
+            self.in_progress.take()?;
         self.is_keyless = is_keyless;
         (self.bytes, self.completed_at) = (bytes, mono);
         self.since = self.since.saturating_sub(since);
         let index = meta.index;
-        local.kind.pipeline_mut()?.group_mut().compact(index, bytes);
+        self.covered_ns = replay_ns;
+        // A follower that returns would otherwise replay all entries that the WAL still has.
+        let is_slow = replay_ns - self.withheld_ns >= self.replay_limit(local)
+            && enabled(Rule::SlowLogsAreWithheld);
+        let group = local.kind.pipeline_mut()?.group_mut();
+        group.compact(index, bytes);
+        if is_slow && group.withhold_log(index) {
+            self.withheld_ns = replay_ns;
+        }
         offer(local, meta);
         Some(index)
     }
@@ -461,6 +519,7 @@ impl<M: StateMachine> Snapshots<M> {
             local.replica.begin_eventual((copy.own, copy.group), copy.rules);
         }
         (self.since, self.bytes, self.is_keyless) = (0, bytes, local.replica.is_keyless());
+        (self.covered_ns, self.withheld_ns) = (local.replay_ns, local.replay_ns);
         log::info!(target: "raft", "partition {}: installed snapshot at index {index}", local.id);
         let pipeline = local.kind.logged();
         let token = token(&meta);

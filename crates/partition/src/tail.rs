@@ -84,6 +84,10 @@ pub struct LogEnd {
     /// For a replica of eventual tables, the id that all replicas of its keys share, and each
     /// table's conflict rule.
     pub eventual: Option<(PartitionId, [Option<SiblingRule>; TABLES])>,
+    /// The leader's term, and its estimate of the time in ms to replay all entries that it has applied.
+    /// Only the difference between two estimates of one term has a meaning.
+    #[serde(default)]
+    pub replay_ms: (u64, u64),
 }
 
 /// A part of a tail.

@@ -32,6 +32,7 @@ mod restore;
 mod restrictions;
 mod seal;
 mod sizes;
+mod timer;
 mod undo;
 mod verification;
 
@@ -64,6 +65,7 @@ pub use seal::{FENCE_KEY, SlotKeys};
 use serde::{Deserialize, Serialize};
 pub use sizes::TableSizes;
 use std::ops::Range;
+pub use timer::{Stopwatch, WriteTimer};
 pub use undo::{Savepoint, UndoLog};
 pub use verification::{DigestStep, Verifier};
 
@@ -90,6 +92,8 @@ pub struct Tables {
     pub eventual: Option<Box<EventualReplica>>,
     /// The statistics.
     pub counts: KeyCounts,
+    /// The time of the writes, from which snapshots are scheduled.
+    pub timer: WriteTimer,
     /// The size limits for packed collections.
     pub thresholds: Thresholds,
     /// The timestamp of the current operation.
@@ -187,6 +191,7 @@ impl Tables {
             verifier: Verifier::default(),
             eventual: None,
             counts: KeyCounts::default(),
+            timer: WriteTimer::default(),
             thresholds: Thresholds::default(),
             now: Millis(0),
             access: Access::Write,

@@ -22,6 +22,14 @@ pub fn clocks() -> Now {
     Now { wall: wall_clock(), mono }
 }
 
+/// Returns a monotonic time in nanoseconds, for measuring short work. It may stop during a suspend.
+pub fn nanos() -> u64 {
+    let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
+    // SAFETY: the call writes only to `time`.
+    unsafe { libc::clock_gettime(libc::CLOCK_MONOTONIC, &raw mut time) };
+    time.tv_sec as u64 * 1_000_000_000 + time.tv_nsec as u64
+}
+
 /// The CPU time of one thread, which any thread can read. The watchdog uses it to distinguish a
 /// busy thread from a blocked one. On systems other than Linux it is the monotonic clock, so the
 /// thread always appears to run.

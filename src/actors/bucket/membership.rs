@@ -21,6 +21,7 @@ use quorate_cluster::map::tables::TablePhase;
 use quorate_commands::Redis;
 use quorate_config::{Config, Table, TableMode};
 use quorate_partition::replica::Replica;
+use quorate_partition::snapshots::REPLAY_NS;
 use quorate_partition::{Partition, bucket as core};
 
 /// The entries that wait for the archive may take 1/n of the node's memory, up to this many bytes.
@@ -56,6 +57,7 @@ pub fn configure_core(
     core.eventual.set_quorums(std::array::from_fn(|index| quorum(&config.tables()[index])));
     core.maintenance.snapshot_after =
         per_partition_limit(map, own, config.replication.snapshot_after);
+    core.maintenance.replay_share_ns = per_partition_limit(map, own, REPLAY_NS);
 }
 
 impl Handler<SetMap> for Bucket {

@@ -1,6 +1,7 @@
 //! The continuous archive, and restores from it through the `admin` tool.
 
 use super::backups::{start_afresh, write_filler};
+use super::catchup::write_slowly;
 use crate::machine::Condition;
 use crate::object_store::{count, directory, inspect, with_store};
 use crate::scripted::{Cluster, Setup, TIMEOUT, ms, seconds};
@@ -960,5 +961,19 @@ fn flush_by_a_long_script_is_a_landmark() {
         assert_eq!(client.call_words(&super::long_scripts::eval(body, &["a"])), "OK");
         archived(cluster);
         assert_eq!(query_at(cluster, "--before flushdb", "GET a"), "\"1\"");
+    });
+}
+
+#[test]
+fn log_that_is_slow_to_restore_causes_new_snapshots() {
+    let setup = Setup::new().with(ARCHIVE).with("partitions: 1");
+    setup.detects(Rule::SlowArchivesGetSnapshots).run(|cluster| {
+        archived(cluster);
+        for snapshots in [0, 1] {
+            write_slowly(cluster, seconds(5));
+            cluster.advance(seconds(3));
+            assert_eq!(count(&directory("a/snapshots")), snapshots);
+        }
+        assert_eq!(query_at(cluster, &archived(cluster), "SCARD {a}copy"), "1");
     });
 }

@@ -1,6 +1,6 @@
 //! Log compaction, and how a node catches up after downtime.
 
-use crate::scripted::{Cluster, Point, Setup, TIMEOUT, ms, seconds};
+use crate::scripted::{Cluster, Point, Rule, Setup, TIMEOUT, ms, seconds};
 use quorate_wal::disk::{Disk, File};
 use std::path::PathBuf;
 
@@ -260,5 +260,50 @@ fn large_replica_is_freed_before_its_snapshot_is_loaded() {
         cluster.wait_for_log(3, &["freed partition 0"]);
         cluster.admin("transfer-leader 0 3");
         check(cluster, 3, 0..KEYS, 1);
+    });
+}
+
+/// Runs a write that logs 100 bytes, but seems to take 500 ms, once for each 500 ms of `time`.
+pub(super) fn write_slowly(cluster: &Cluster, time: std::time::Duration) {
+    cluster.call(1, "SADD {a}source member");
+    // A new replica gets its stopwatch at the next tick.
+    cluster.advance(ms(200));
+    cluster.set_write_time(ms(500));
+    for _ in 0..time.as_millis() / 500 {
+        assert_eq!(cluster.call(1, "SUNIONSTORE {a}copy {a}source"), "1");
+    }
+    cluster.wait_idle();
+    cluster.set_write_time(ms(0));
+}
+
+#[test]
+fn small_log_that_is_slow_to_replay_causes_a_snapshot() {
+    Setup::new().with("partitions: 1").detects(Rule::SlowLogsCauseSnapshots).run(|cluster| {
+        let snapshots = || [1, 2, 3].map(|id| cluster.files(id, ".snapshot").len());
+        write_slowly(cluster, seconds(3));
+        cluster.advance(seconds(1));
+        assert_eq!(snapshots(), [0; 3]);
+        write_slowly(cluster, seconds(2));
+        cluster.advance(seconds(1));
+        assert_eq!(snapshots(), [1; 3]);
+        let first = cluster.files(1, ".snapshot");
+        write_slowly(cluster, seconds(2));
+        cluster.advance(seconds(1));
+        assert_eq!(cluster.files(1, ".snapshot"), first, "the snapshot has reset the time");
+    });
+}
+
+#[test]
+fn follower_that_has_missed_a_slow_log_gets_a_snapshot_instead() {
+    Setup::new().with("partitions: 1").detects(Rule::SlowLogsAreWithheld).run(|cluster| {
+        for (time, installed) in [(seconds(1), 0), (seconds(6), 1)] {
+            cluster.kill(3);
+            cluster.advance(seconds(2));
+            write_slowly(cluster, time);
+            cluster.advance(seconds(1));
+            cluster.start(3);
+            cluster.advance(seconds(2));
+            assert_eq!(count_logged(cluster, 3, "installed snapshot"), installed);
+        }
     });
 }

@@ -8,6 +8,7 @@ use quorate::net::frame;
 use quorate_transport::socket::network::{self, EndId};
 use quorate_wal::faulty::FaultyDisk;
 use quorate_wire::{Attach, Packet};
+use std::time::Duration;
 
 /// The kinds of connection between two nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -63,6 +64,13 @@ impl Cluster {
     /// Moves a machine's wall clock by `ms`. The node may be running or down.
     pub fn shift_clock(&self, id: u16, ms: i64) {
         self.machine(id).step_wall_clock(ms);
+    }
+
+    /// Makes each write seem to take this long on all nodes, although no simulated time passes.
+    pub fn set_write_time(&self, time: Duration) {
+        for id in self.ids() {
+            self.machine(id).script.as_ref().unwrap().write_time.set(time);
+        }
     }
 
     /// Returns a machine's disk. A node's files are in `/data/node-ID`.

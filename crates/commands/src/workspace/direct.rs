@@ -9,6 +9,7 @@ use crate::routing::RoutingContext;
 use crate::spec::Redis;
 use quorate_batch::Op;
 use quorate_batch::machine::StateMachine;
+use quorate_batch::machine::timed;
 use quorate_batch::source::KeySource;
 use quorate_store::tables::KeyRef;
 
@@ -40,7 +41,7 @@ impl Workspace {
         self.is_direct = true;
         let changes = tables.undo.changes();
         tables.begin(timestamp, access);
-        Redis::run(op, tables, timestamp, reply);
+        timed::<Redis, _>(op, tables, |tables| Redis::run(op, tables, timestamp, reply));
         if tables.undo.changes() != changes {
             self.effects.push_op(op);
         }

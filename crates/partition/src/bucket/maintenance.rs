@@ -4,10 +4,12 @@
 use super::partition_set::TICKS_A_SECOND;
 use super::{Outbox, PartitionSet};
 use crate::Partition;
+use crate::snapshots::REPLAY_NS;
 use crate::sweep::Sweep;
 use quorate_base::ids::{Now, PartitionId};
 use quorate_batch::machine::StateMachine;
 use quorate_store::collection::Thresholds;
+use quorate_store::tables::Stopwatch;
 
 /// The number of active expiry steps per tick that a partition with a backlog gets at least.
 const EXPIRE_STEPS_MAX: usize = 16;
@@ -39,6 +41,10 @@ pub struct Maintenance {
     /// The log growth in bytes after which a partition takes a snapshot. If the last snapshot was
     /// larger, its size applies instead.
     pub snapshot_after: u64,
+    /// Each partition's share of the node's [`REPLAY_NS`].
+    pub replay_share_ns: u64,
+    /// The clock that measures the writes of the partitions with a log.
+    pub stopwatch: Option<Stopwatch>,
     /// The most bytes that backups may retain in this Bucket. Above that, all of them are
     /// abandoned.
     pub backup_bytes_max: usize,
@@ -53,6 +59,8 @@ impl Default for Maintenance {
         Maintenance {
             expires_actively: true,
             snapshot_after: u64::MAX,
+            replay_share_ns: REPLAY_NS,
+            stopwatch: None,
             backup_bytes_max: usize::MAX,
             events_enabled: false,
             thresholds: Thresholds::default(),
@@ -84,8 +92,17 @@ impl Maintenance {
             .for_each(|partition| partition.local.replica.engine.set_thresholds(thresholds));
     }
 
-    /// Applies the settings to a partition, which lacks them after it has installed a snapshot.
-    /// Requests a snapshot if one is due. `is_full` is whether the node's memory is exhausted.
+    /// Applies the settings to a partition, which lacks them while it is new, and after it has replaced its
+    /// replica.
+    pub(super) fn configure<M: StateMachine>(&self, partition: &mut Partition<M>) {
+        let stopwatch = self.stopwatch.filter(|_| partition.local.kind.has_log());
+        partition.local.replica.tables_mut().timer.stopwatch = stopwatch;
+        partition.local.replica.engine.set_thresholds(self.thresholds);
+        partition.snapshots.replay_share_ns = self.replay_share_ns;
+        partition.set_events_enabled(self.events_enabled);
+    }
+
+    /// Applies the settings to a partition, and requests a snapshot if one is due. `is_full` is whether the node's memory is exhausted.
     pub(super) fn visit<M: StateMachine>(
         &self,
         partition: &mut Partition<M>,
@@ -93,8 +110,7 @@ impl Maintenance {
         now: Now,
         out: &mut Outbox,
     ) {
-        partition.local.replica.engine.set_thresholds(self.thresholds);
-        partition.set_events_enabled(self.events_enabled);
+        self.configure(partition);
         if partition.local.kind.is_leader_only() && !partition.is_led_here() {
             partition.local.discard_keys();
         }

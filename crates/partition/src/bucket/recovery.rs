@@ -16,7 +16,7 @@ impl<M: StateMachine> Bucket<M> {
     /// Returns a description if an entry cannot be read.
     pub fn replay(&mut self, id: PartitionId, entries: &[Committed]) -> Result<(), Damaged> {
         let partition = self.partitions.listed(id);
-        partition.local.replica.engine.set_thresholds(self.maintenance.thresholds);
+        self.maintenance.configure(partition);
         // No client or transaction waits for these entries, so they have no output.
         let mut results = ApplyResults::default();
         for entry in entries {

@@ -168,11 +168,10 @@ impl<M: StateMachine> Bucket<M> {
             .filter(|_| enabled(Rule::ChildrenInheritClocks));
         let local = &mut partition.local;
         local.replica = Replica::inherit(id, local.replica.tables().hasher(), parts);
-        local.replica.engine.set_thresholds(self.maintenance.thresholds);
         clock.into_iter().for_each(|clock| {
             local.clock.follow(clock.max(local.replica.last_timestamp()), now.mono)
         });
-        partition.set_events_enabled(self.maintenance.events_enabled);
+        self.maintenance.configure(partition);
         self.participation.end_waits(&mut self.partitions, Some(id), now);
         if !self.participation.is_suspect(id) {
             self.campaign_if_founder(id);

@@ -191,8 +191,6 @@ impl<M: StateMachine> Partition<M> {
         own: Option<&ProposedEntry>,
         results: &mut ApplyResults,
     ) -> Result<(), Damaged> {
-        self.snapshots.applied(data.len());
-
         let replica = &mut self.local.replica;
         let applied = match own.and_then(|own| own.executed) {
             _ if data.is_empty() => Ok(()),
@@ -202,6 +200,7 @@ impl<M: StateMachine> Partition<M> {
             }
             None => replica.apply_entry(data, own.is_some(), results),
         };
+        self.snapshots.applied(&mut self.local, data.len());
         self.local.tail.push(self.local.position_at(*index, *term), data);
         applied
             .map_err(|damaged| format!("partition {}, entry {index}: {damaged}", self.local.id))

@@ -13,7 +13,7 @@ use quorate_base::meter::{self, Work};
 use quorate_batch::encoded_ops::EncodedOps;
 use quorate_batch::machine::{
     CommittedWrite, CostLimit, Scope, StateMachine, TxnCost, constant_replies, is_repeatable,
-    too_long,
+    timed, too_long,
 };
 use quorate_batch::refusal::Refusal;
 use quorate_batch::{Batch, BatchRef, Layout, Op, Replies};
@@ -77,7 +77,12 @@ impl<M: StateMachine> Engine<M> {
     #[inline(always)]
     pub(crate) fn run(&mut self, op: &Op<'_>, timestamp: Millis, reply: &mut Vec<u8>) {
         self.tables.begin(timestamp, Access::Write);
-        M::run(op, &mut self.tables, timestamp, reply);
+        timed::<M, _>(
+            op,
+            &mut self.tables,
+            #[inline(always)]
+            |tables| M::run(op, tables, timestamp, reply),
+        );
     }
 
     /// Clears the recorded expired items, so that [`Engine::expired`] reports only those that
@@ -120,7 +125,9 @@ impl<M: StateMachine> Engine<M> {
         let (mut replies, mut cost) = (Replies::default(), TxnCost::default());
         for op in ops.iter() {
             self.tables.begin(timestamp, access(op.head.code));
-            cost.run::<M>(&op, &mut self.tables, &mut replies)?;
+            timed::<M, _>(&op, &mut self.tables, |tables| {
+                cost.run::<M>(&op, tables, &mut replies)
+            })?;
         }
         Ok(replies)
     }
@@ -351,7 +358,9 @@ impl<M: StateMachine> Engine<M> {
         let mut rest = ops.iter();
         while let Some(op) = rest.next() {
             self.tables.begin(timestamp, M::access(op.head.code));
-            M::run(&op, &mut self.tables, timestamp, &mut replies.bytes);
+            timed::<M, _>(&op, &mut self.tables, |tables| {
+                M::run(&op, tables, timestamp, &mut replies.bytes)
+            });
             if answered.end_reply(&mut replies).is_err() {
                 rest.for_each(|op| self.run_write(&op, timestamp));
                 return too_large_replies::<M>(ops);
@@ -377,7 +386,9 @@ impl<M: StateMachine> Engine<M> {
                 return self.record(CommittedWrite::Run(*op), timestamp);
             }
             self.tables.begin(timestamp, Access::Write);
-            M::run(op, &mut self.tables, timestamp, &mut self.discarded_reply);
+            timed::<M, _>(op, &mut self.tables, |tables| {
+                M::run(op, tables, timestamp, &mut self.discarded_reply)
+            });
             self.discarded_reply.clear();
             self.discarded_reply.shrink_to(DISCARDED_REPLY_BYTES_RETAINED);
         }
