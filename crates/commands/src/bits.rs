@@ -16,6 +16,7 @@ use quorate_store::events::event;
 use quorate_store::number::parse_int;
 use quorate_store::tables::{Encoding, Expires};
 use quorate_store::value::Value;
+use std::ops::Range;
 
 doc_of_group!(Bitmap);
 
@@ -142,7 +143,7 @@ fn counts_bits(arg: &[u8]) -> Option<bool> {
 /// Converts the inclusive range from `start` to `end` into a half-open range of bit offsets within
 /// a string of `length` bytes. Negative positions count from the end. Positions are in bits if
 /// `bits` is set, and otherwise in bytes.
-fn bits_between(length: usize, start: i64, end: i64, bits: bool) -> std::ops::Range<u64> {
+fn bits_between(length: usize, start: i64, end: i64, bits: bool) -> Range<u64> {
     let (total, unit) = if bits { (length as i64 * 8, 1) } else { (length as i64, 8) };
     let from_start = |at: i64| if at < 0 { at.saturating_add(total).max(0) } else { at };
     let (start, end) = (from_start(start), from_start(end).min(total - 1));
@@ -152,11 +153,7 @@ fn bits_between(length: usize, start: i64, end: i64, bits: bool) -> std::ops::Ra
 /// Iterates over the bytes that overlap the bit range `range`, each with its index. In the first
 /// and last byte, bits outside the range are taken from `filler`, so that they do not affect a
 /// count or search.
-fn masked(
-    value: &[u8],
-    range: std::ops::Range<u64>,
-    filler: u8,
-) -> impl Iterator<Item = (usize, u8)> {
+fn masked(value: &[u8], range: Range<u64>, filler: u8) -> impl Iterator<Item = (usize, u8)> {
     let (first, end) = ((range.start / 8) as usize, range.end.div_ceil(8) as usize);
     let bytes = value.get(first..end).unwrap_or_default();
     bytes.iter().enumerate().map(move |(index, &byte)| {
@@ -167,6 +164,54 @@ fn masked(
             0xffu8.checked_shr(before).unwrap_or(0) & 0xffu8.checked_shl(after).unwrap_or(0);
         (first + index, byte & inside | filler & !inside)
     })
+}
+
+/// The number of bytes that a search compares at once.
+const CHUNK_BYTES: usize = 64;
+
+/// Divides a range of bits into the bits before its first whole byte, the indexes of its whole bytes, and
+/// the bits after them.
+fn split_at_bytes(bits: Range<u64>) -> (Range<u64>, Range<usize>, Range<u64>) {
+    let (first, end) = (bits.start.div_ceil(8), bits.end / 8);
+    match first < end {
+        true => (bits.start..8 * first, first as usize..end as usize, 8 * end..bits.end),
+        false => (bits, 0..0, 0..0),
+    }
+}
+
+/// Counts the set bits.
+///
+/// The oldest x86-64 CPUs that we support have no instruction for that. Carry-save adders therefore reduce
+/// eight words to one before they are counted (Muła, Kurz and Lemire 2018, the Harley-Seal method).
+fn count_ones(bytes: &[u8]) -> usize {
+    /// Words that are processed side by side, which the compiler turns into vector instructions.
+    type Lanes = [u64; 4];
+    /// Adds two bits to each bit of `sum`, and returns the carries.
+    #[inline(always)]
+    fn add(sum: &mut Lanes, one: Lanes, other: Lanes) -> Lanes {
+        std::array::from_fn(|at| {
+            let either = one[at] ^ other[at];
+            let carry = one[at] & other[at] | either & sum[at];
+            sum[at] ^= either;
+            carry
+        })
+    }
+    let count = |lanes: Lanes| lanes.iter().map(|word| word.count_ones() as usize).sum::<usize>();
+    let (blocks, rest) = bytes.as_chunks::<256>();
+    let (mut ones, mut twos, mut fours, mut eights) = ([0; _], [0; _], [0; _], 0);
+    for block in blocks {
+        let (words, _) = block.as_chunks::<8>();
+        let lanes =
+            |index: usize| std::array::from_fn(|at| u64::from_ne_bytes(words[4 * index + at]));
+        let mut half = |first: usize| {
+            let low = add(&mut ones, lanes(first), lanes(first + 1));
+            let high = add(&mut ones, lanes(first + 2), lanes(first + 3));
+            add(&mut twos, low, high)
+        };
+        eights += count(add(&mut fours, half(0), half(4)));
+    }
+    let rest: usize = rest.iter().map(|byte| byte.count_ones() as usize).sum();
+    8 * eights + 4 * count(fours) + 2 * count(twos) + count(ones) + rest
 }
 
 fn bitcount(call: &mut Call<'_>) -> CommandResult {
@@ -190,16 +235,11 @@ fn bitcount(call: &mut Call<'_>) -> CommandResult {
         return Ok(());
     }
     let range = bits_between(value.len(), start, end, bits);
-    let set: i64 = match range.start.is_multiple_of(8) && range.end.is_multiple_of(8) {
-        true => {
-            let whole = value.get(range.start as usize / 8..range.end as usize / 8);
-            let (argv, rest) = whole.unwrap_or_default().as_chunks::<8>();
-            let argv = argv.iter().map(|arg| i64::from(u64::from_ne_bytes(*arg).count_ones()));
-            argv.sum::<i64>() + rest.iter().map(|byte| i64::from(byte.count_ones())).sum::<i64>()
-        }
-        false => masked(value, range, 0).map(|(_, byte)| i64::from(byte.count_ones())).sum(),
-    };
-    call.reply.int(set);
+    let (before, whole, after) = split_at_bytes(range);
+    let edges = masked(value, before, 0).chain(masked(value, after, 0));
+    let set = count_ones(&value[whole])
+        + edges.map(|(_, byte)| byte.count_ones() as usize).sum::<usize>();
+    call.reply.count(set);
     Ok(())
 }
 
@@ -237,7 +277,12 @@ fn bitpos(call: &mut Call<'_>) -> CommandResult {
     let end_given = args.len() > 3;
     // Fill the bits outside the range with the opposite of the searched bit.
     let filler = if set { 0x00 } else { 0xff };
-    let found = masked(value, range, filler).find(|(_, byte)| *byte != filler);
+    let (before, whole, after) = split_at_bytes(range);
+    let (chunks, _) = value[whole.clone()].as_chunks::<CHUNK_BYTES>();
+    let skipped = CHUNK_BYTES * chunks.iter().take_while(|chunk| **chunk == [filler; _]).count();
+    let rest = 8 * (whole.start + skipped) as u64..8 * whole.end as u64;
+    let mut bytes = [before, rest, after].into_iter().flat_map(|bits| masked(value, bits, filler));
+    let found = bytes.find(|(_, byte)| *byte != filler);
     let position = match found {
         Some((at, byte)) => at as i64 * 8 + i64::from((byte ^ filler).leading_zeros()),
         // Without an explicit end, the string counts as padded with zeros.
@@ -570,4 +615,19 @@ fn only_gets(argv: Argv<'_>) -> bool {
         };
     }
     true
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn bits_are_counted_across_blocks() {
+        let bytes =
+            Vec::from_iter((0..2_000_u32).map(|at| (at.wrapping_mul(2_654_435_761) >> 13) as u8));
+        for bytes in [&bytes[..0], &bytes[..255], &bytes[..256], &bytes[3..], &[0xff; 1_025]] {
+            let expected: u32 = bytes.iter().map(|byte| byte.count_ones()).sum();
+            assert_eq!(count_ones(bytes), expected as usize);
+        }
+    }
 }

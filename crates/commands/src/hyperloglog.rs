@@ -17,9 +17,11 @@ use super::key_spec::{KEY, KEYS, Keys, NO_KEYS};
 use super::reply::Reply;
 use super::{codes, key_spec as key};
 use quorate_store::events::event;
+use quorate_store::tables::KeyHasher;
 use quorate_store::tables::{Encoding, Expires, KeyRef};
 pub(super) use sketch::DENSE_BYTES;
 use sketch::{Corrupted, InvalidSketch, REGISTERS, Sketch, SketchBuf, add_to_dense};
+use std::cell::Cell;
 
 /// Returns whether two strings are HyperLogLogs with equal registers. Their encodings and cached
 /// counts may differ.
@@ -115,10 +117,34 @@ fn put(call: &mut Call<'_>, key: KeyRef<'_>, sketch: &SketchBuf) {
     call.tables.set_encoding(table, hash, name, Encoding::Raw);
 }
 
+/// The number of estimates that a thread remembers.
+const ESTIMATES: usize = 1024;
+
+/// Returns a sketch's estimate, which takes about 10 µs unless this thread has recently computed it.
+///
+/// Redis caches the estimate inside the sketch, but a read cannot change a replicated value. This cache
+/// finds it by a keyed hash of the whole sketch instead, so no write needs to invalidate it.
+fn count_once(bytes: &[u8], hasher: KeyHasher) -> CommandResult<i64> {
+    thread_local! {
+        static RECENT: [Cell<Option<(u64, i64)>>; ESTIMATES] = const { [const { Cell::new(None) }; _] };
+    }
+    let (sketch, digest) = (Sketch::read(bytes)?, hasher.digest(bytes));
+    RECENT.with(|recent| {
+        let slot = &recent[digest as usize % ESTIMATES];
+        let count = match slot.get() {
+            Some((known, count)) if known == digest => count,
+            _ => sketch.count()?,
+        };
+        slot.set(Some((digest, count)));
+        Ok(count)
+    })
+}
+
 fn pfcount(call: &mut Call<'_>) -> CommandResult {
+    let hasher = call.tables.hasher();
     let count = match call.args.len() {
         1 => match call.get() {
-            Some(item) => Sketch::read(item.value().string()?)?.count()?,
+            Some(item) => count_once(item.value().string()?, hasher)?,
             None => 0,
         },
         _ => sketch::estimate(&union(call)?.0),

@@ -244,7 +244,7 @@ fn srandmember(call: &mut Call<'_>) -> CommandResult {
     let set = call.tables.set(key)?;
     let random = |nth: u64| hasher.digest(&(seed ^ nth).to_le_bytes());
     let Some(count) = count else {
-        call.reply.bulk_or_nil(set.pick(hasher, random(0)).as_deref());
+        call.reply.bulk_or_nil(set.sample(random(0)).as_deref());
         return Ok(());
     };
     let wanted = count.unsigned_abs();
@@ -261,7 +261,7 @@ fn srandmember(call: &mut Call<'_>) -> CommandResult {
             call.reply.limit_repetition();
             call.reply.array(wanted as usize);
             for nth in 0..wanted {
-                call.reply.bulk(set.pick(hasher, random(nth)).as_deref().unwrap_or_default());
+                call.reply.bulk(set.sample(random(nth)).as_deref().unwrap_or_default());
                 if call.reply.is_truncated() {
                     break;
                 }
@@ -287,7 +287,7 @@ fn srandmember(call: &mut Call<'_>) -> CommandResult {
             call.reply.array(wanted as usize);
             let (mut named, mut nth) = (BTreeSet::new(), 0);
             while (named.len() as u64) < wanted && meter::has_room() {
-                if let Some(member) = set.pick(hasher, random(nth)).map(|member| member.to_vec())
+                if let Some(member) = set.sample(random(nth)).map(|member| member.to_vec())
                     && !named.contains(&member)
                 {
                     call.reply.bulk(&member);

@@ -154,10 +154,9 @@ impl Fields {
         scan(&self.tree, cursor, budget, &mut |element| visit(element.into()))
     }
 
-    /// Returns a uniformly random field, which may have expired, using the same algorithm as
-    /// [`MemberSet::pick`].
-    pub fn pick(&self, random: u64) -> Option<Field<'_>> {
-        self.tree.nth(rank(self.len(), random)).map(Field::from)
+    /// Returns a uniformly random field, which may have expired. Another replica may choose another.
+    pub fn sample(&self, random: u64) -> Option<Field<'_>> {
+        self.tree.nth_stored(rank(self.len(), random)).map(Field::from)
     }
 
     /// Returns the earliest expiry time of any field.
@@ -300,6 +299,11 @@ impl MemberSet {
         self.tree.nth(rank(self.len(), random)).map(|element| element.name.bytes)
     }
 
+    /// Like [`MemberSet::pick`], but hashes no member. Another replica may choose another one.
+    pub fn sample(&self, random: u64) -> Option<&[u8]> {
+        self.tree.nth_stored(rank(self.len(), random)).map(|element| element.name.bytes)
+    }
+
     /// Serialises a piece of the set to `out`, starting at position `at`. See [`Fields::piece`].
     pub fn piece(&self, at: u64, budget: usize, out: &mut Vec<u8>) -> Option<u64> {
         piece(&self.tree, at, budget, out, |member, out| {
@@ -343,7 +347,7 @@ pub(crate) fn pick_from<T: Deref<Target = [u8]>>(
 
 /// Maps `random` to a uniformly distributed rank below `len`. Consecutive inputs are acceptable,
 /// because the value is mixed first.
-fn rank(len: usize, random: u64) -> usize {
+pub(crate) fn rank(len: usize, random: u64) -> usize {
     Random::new(random).below(len as u64) as usize
 }
 
@@ -369,7 +373,7 @@ fn scan<'a, const COLUMNS: usize>(
 ) -> u64 {
     let mut visited = 0;
     let next = u32::try_from(cursor).ok().and_then(|from| {
-        tree.walk(from, |element| {
+        tree.walk(from, budget, |element| {
             visit(element);
             visited += 1;
             visited < budget
@@ -386,7 +390,7 @@ fn piece<const COLUMNS: usize>(
     put: impl Fn(StoredField<'_>, &mut Vec<u8>),
 ) -> Option<u64> {
     let full = out.len().saturating_add(budget);
-    let next = tree.walk(u32::try_from(at).ok()?, |element| {
+    let next = tree.walk(u32::try_from(at).ok()?, usize::MAX, |element| {
         put(element, out);
         out.len() < full
     });

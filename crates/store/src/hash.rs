@@ -122,7 +122,7 @@ impl<'a> HashRef<'a> {
             }
             HashRef::Large(fields, now) => {
                 let throw = |nth: u64| hasher.digest(&(random ^ nth).to_le_bytes());
-                let mut picks = (0..PICKS_MAX).filter_map(|nth| fields.pick(throw(nth)));
+                let mut picks = (0..PICKS_MAX).filter_map(|nth| fields.sample(throw(nth)));
                 let live = picks.find(|field| !field.is_expired(now));
                 live.or_else(|| fields.iter().find(|field| !field.is_expired(now)))
                     .map(|field| (Text::Bytes(field.name), Text::Bytes(field.value)))

@@ -1,7 +1,7 @@
 //! The set type: a common interface to the intset, packed and large encodings.
 
 use crate::collection::{Draft, Form, SET_ENTRIES, SET_VALUE};
-use crate::fields::{MemberSet, pick_from};
+use crate::fields::{MemberSet, pick_from, rank};
 use crate::key::KeyHasher;
 use crate::large::Large;
 use crate::packed::intset::{IntSet, IntSetMut};
@@ -87,6 +87,18 @@ impl<'a> SetRef<'a> {
                 pick_from(hasher, len, packed.iter().map(Element::text), random)
             }
             SetRef::Large(members) => members.pick(random).map(Text::Bytes),
+        }
+    }
+
+    /// Like [`SetRef::pick`], but faster. Only reads may use it, because replicas choose different members.
+    pub fn sample(self, random: u64) -> Option<Text<'a>> {
+        let index = rank(self.len(), random);
+        match self {
+            SetRef::Integers(integers) => {
+                integers.iter().nth(index).map(|integer| Element::from_integer(integer).text())
+            }
+            SetRef::Packed(packed) => packed.iter().nth(index).map(Element::text),
+            SetRef::Large(members) => members.sample(random).map(Text::Bytes),
         }
     }
 

@@ -218,6 +218,17 @@ impl<'a> Iterator for ScoredRange<'a> {
         }
     }
 
+    fn nth(&mut self, skipped: usize) -> Option<(Text<'a>, f64)> {
+        match self {
+            ScoredRange::Packed(scores) => {
+                scores.nth(skipped).map(|(member, score)| (member.text(), score))
+            }
+            ScoredRange::Large(entries) => {
+                entries.nth(skipped).map(|entry| (Text::Bytes(entry.member), entry.score))
+            }
+        }
+    }
+
     fn size_hint(&self) -> (usize, Option<usize>) {
         match self {
             ScoredRange::Packed(scores) => scores.size_hint(),
@@ -351,7 +362,10 @@ impl SortedSetMut<'_> {
             packed.remove_range(indexes);
             return ranks.len();
         }
-        self.grow(None).map_or(0, |set| {
+        // The journal can undo the removal of a named member without a clone of the set.
+        let named = self.as_ref().at(ranks.start).filter(|_| ranks.len() == 1);
+        let named = named.map(|(member, _)| member.to_vec());
+        self.grow(named.as_deref()).map_or(0, |set| {
             set.remove_ranks(ranks, usize::MAX, |entry| visit(entry.member, entry.score))
         })
     }

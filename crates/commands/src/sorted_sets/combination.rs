@@ -7,6 +7,7 @@ use crate::call::Call;
 use crate::double;
 use crate::error::{CommandResult, SYNTAX};
 use crate::sets::Subtraction;
+use hashbrown::HashTable;
 use quorate_base::meter;
 use quorate_base::meter::MeteredIterator;
 use quorate_batch::Args;
@@ -15,7 +16,6 @@ use quorate_store::set::SetRef;
 use quorate_store::sorted_set::SortedSetRef;
 use quorate_store::value::{ValueType, WrongType};
 use std::cmp::Ordering;
-use std::collections::BTreeMap;
 
 /// A set operation on sorted sets.
 #[derive(Clone, Copy, PartialEq)]
@@ -216,14 +216,16 @@ impl CombineRequest {
         }
         let mut members: Vec<(Vec<u8>, f64)> = match self.how {
             ZsetOperation::Union => {
-                let mut united: BTreeMap<Vec<u8>, f64> = BTreeMap::new();
+                let (hasher, mut united) =
+                    (call.tables.hasher(), HashTable::<(Vec<u8>, f64)>::new());
                 for part in &self.parts {
                     ScoredSource::of(call, part.index)?.for_each(|member, score| {
                         let score = not_nan(self.aggregate.weigh(part.weight, score));
-                        match united.get_mut(member) {
-                            Some(before) => self.aggregate.add(before, score),
-                            None => drop(united.insert(member.to_vec(), score)),
-                        }
+                        let rehash = |(name, _): &(Vec<u8>, f64)| hasher.digest(name);
+                        united
+                            .entry(hasher.digest(member), |(name, _)| name == member, rehash)
+                            .and_modify(|(_, before)| self.aggregate.add(before, score))
+                            .or_insert_with(|| (member.to_vec(), score));
                     });
                 }
                 united.into_iter().metered().collect()

@@ -4,7 +4,7 @@
 //! A clone shares all regions. The first write to a shared region copies its list of blocks, and
 //! the first write to a shared block copies that block.
 
-use super::block::{BlockPosition, NEVER, StoredField};
+use super::block::{Block, BlockPosition, NEVER, StoredField};
 use super::region::{Region, place, range_of, update_minimum};
 use crate::SMALL_BLOCKS;
 use crate::key::KeyHasher;
@@ -216,13 +216,20 @@ impl<const COLUMNS: usize> HashTree<COLUMNS> {
     /// Visits elements in order of hash prefix, starting at `from`, until `visit` returns false.
     /// The remaining elements with the same prefix are still visited. Returns the prefix to resume
     /// from, or `None` at the end.
+    ///
+    /// `expected` is the likely number of visits. A block has hundreds of elements, so a walk of ten
+    /// sorts only those in a range of prefixes that should hold about twenty.
     pub(super) fn walk<'a>(
         &'a self,
         mut from: u32,
+        expected: usize,
         mut visit: impl FnMut(StoredField<'a>) -> bool,
     ) -> Option<u32> {
         let mut enough = None;
         let mut order = Vec::new();
+        let width =
+            (u32::MAX as usize / self.len.max(1)).saturating_mul(expected.saturating_add(2));
+        let width = u32::try_from(width.saturating_mul(2)).unwrap_or(u32::MAX);
         loop {
             let (at, end) = self.region_at(from);
             let region = self.regions.get(at)?;
@@ -231,13 +238,13 @@ impl<const COLUMNS: usize> HashTree<COLUMNS> {
             if enough.is_some() && block.len() > 0 {
                 return Some(from);
             }
+            let last = next.map_or(end, |next| next - 1).min(from.saturating_add(width));
+            let placed =
+                |element: StoredField<'a>| (place(self.hasher.digest(element.name.bytes)), element);
             order.clear();
             order.extend(
-                block
-                    .iter()
-                    .map(|element| (place(self.hasher.digest(element.name.bytes)), element)),
+                block.iter().map(placed).filter(|(place, _)| (from..=last).contains(place)),
             );
-            order.retain(|&(place, _)| place >= from);
             order.sort_unstable_by_key(|&(place, _)| place);
             for &(place, element) in &order {
                 if enough.is_some_and(|last| last != place) {
@@ -247,19 +254,26 @@ impl<const COLUMNS: usize> HashTree<COLUMNS> {
                     enough = Some(place);
                 }
             }
-            from = match next {
-                Some(next) => next,
-                None => end.checked_add(1)?,
-            };
+            from = last.checked_add(1)?;
         }
     }
 
-    /// Returns the element with the given `rank` when ordered by hash and then by name.
-    pub(super) fn nth(&self, mut rank: usize) -> Option<StoredField<'_>> {
+    /// Returns the block that has the element with this rank, and the rank within that block.
+    fn block_of(&self, mut rank: usize) -> Option<(&Block<COLUMNS>, usize)> {
         let at = skip(&mut rank, self.summaries.iter().map(|summary| summary.len))?;
         let blocks = self.regions[at].blocks();
         let at = skip(&mut rank, blocks.iter().map(|block| block.len()))?;
-        let block = &blocks[at];
+        Some((&blocks[at], rank))
+    }
+
+    /// Returns the element at `index` in the order of [`HashTree::iter`], which differs between replicas.
+    pub(super) fn nth_stored(&self, index: usize) -> Option<StoredField<'_>> {
+        self.block_of(index).map(|(block, index)| block.nth(index))
+    }
+
+    /// Returns the element with the given `rank` when ordered by hash and then by name.
+    pub(super) fn nth(&self, rank: usize) -> Option<StoredField<'_>> {
+        let (block, rank) = self.block_of(rank)?;
         let nth =
             super::nth_by_hash(&block.hashes(&self.hasher), |at| block.nth(at).name.bytes, rank);
         nth.map(|at| block.nth(at))
