@@ -27,8 +27,8 @@ pub const GAP_MS: u64 = 10_000;
 /// that is more.
 const REPLAY_BYTES: u64 = 1 << 30;
 
-/// A restore replays for at most about this many ms, or for 1 ms per [`LOADED_BYTES_PER_MS`] of snapshots
-/// if that is longer. Downloading and loading a snapshot takes at least half as long.
+/// The replay time in ms at which new snapshots are due. Large snapshots raise this limit to 1 ms per
+/// [`LOADED_BYTES_PER_MS`], because loading them takes longer than a short replay.
 const REPLAY_MS: u64 = 8_000;
 const LOADED_BYTES_PER_MS: u64 = 250_000;
 

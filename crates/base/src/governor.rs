@@ -185,7 +185,7 @@ impl Governor {
             && (grown > self.memory.part(64) || sample.mono / SETTLING_MS != self.period)
     }
 
-    /// Returns whether so much memory is resident that overhead may soon limit the tables.
+    /// Returns whether over half of the memory is resident. Overhead may then soon limit the tables.
     pub fn is_half_full(&self, sample: MemorySample) -> bool {
         sample.resident > self.memory.part(2)
     }

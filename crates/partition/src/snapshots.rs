@@ -61,8 +61,8 @@ pub const REPLAY_NS: u64 = 4_000_000_000;
 /// The time in ns to read one entry at a restart, apart from the time of its writes.
 const ENTRY_NS: u64 = 1_000;
 
-/// The replay time in ns that each byte and each key of a snapshot allow. Both are a little less than
-/// twice the shortest time to load them.
+/// The replay time in ns that each byte and each key of a snapshot allow. Both are estimates of its
+/// loading time, because a snapshot is useful only if it loads faster than the log replays.
 const REPLAY_NS_PER_BYTE: u64 = 1;
 const REPLAY_NS_PER_KEY: u64 = 200;
 
