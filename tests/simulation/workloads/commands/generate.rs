@@ -8,6 +8,9 @@
 //! their [`Footprint`]. A round picks one table, and one command for each of a few footprints. It
 //! also searches for *rivals*: writes whose order with such a command matters. Its clients repeat
 //! these commands and their rivals in different forms, and send any others.
+//!
+//! An intent exists for only a few milliseconds, so even rivals seldom meet one. Every third round
+//! therefore has just one command and one rival, and keeps one of the two in constant commits.
 
 use super::TABLES;
 use super::model::Store;
@@ -124,22 +127,53 @@ impl ProgramGenerator {
         let home = self.rng.pick(&TABLES);
         let mut choices = vec![Vec::new()];
         let mut footprints: Vec<Footprint> = self.recent.keys().copied().collect();
+        if self.rng.one_in(3) {
+            let footprint = self.rng.pick(&footprints);
+            let command = self.with_footprint(footprint, home, store);
+            return self.beside_commits(command, store, count);
+        }
         footprints.retain(|_| self.rng.one_in(3));
         for footprint in footprints {
-            // Prefer a command that has work to do.
-            let command = self.find(
-                |this| Command { table: home, ..this.rng.pick(&this.recent[&footprint]) },
-                |command| match footprint {
-                    Footprint::NoKeys => true,
-                    Footprint::UnnamedKeys => !store.unnamed_keys(command).is_empty(),
-                    _ => !store.with_keys(&command.keys()).run(command).is_error(),
-                },
-            );
+            let command = self.with_footprint(footprint, home, store);
             let rivals = Vec::from_iter((0..RIVALS).filter_map(|_| self.rival(store, &command)));
             choices.extend((!rivals.is_empty()).then_some(rivals));
             choices.push(vec![command]);
         }
         (0..count).map(|_| self.program(home, &choices)).collect()
+    }
+
+    /// Returns programs in which a command meets the intents of a rival, or the rival meets its intents.
+    fn beside_commits(&mut self, command: Command, store: &Store, count: usize) -> Vec<Program> {
+        let home = command.table;
+        let (committed, lone, repeats) = match self.rival(store, &command) {
+            Some(rival) if self.rng.one_in(2) => (rival, command, count / 2),
+            Some(rival) => (command, rival, count / 2),
+            // A flush conflicts with every command. A second one would hide a fault of the first.
+            None => (command, self.with_footprint(Footprint::WritesTable, home, store), 1),
+        };
+        let others = Vec::from_iter(TABLES.into_iter().filter(|table| *table != home));
+        let mut programs = Vec::from_iter((0..count).map(|_| {
+            let table = self.rng.pick(&others);
+            let write = self.write_of_one_key(table);
+            Program { form: Form::Transaction, commands: vec![committed.clone(), write] }
+        }));
+        for _ in 0..repeats {
+            programs[self.rng.below(count)] =
+                Program { form: Form::Alone, commands: vec![lone.clone()] };
+        }
+        programs
+    }
+
+    /// Returns a recent command with this footprint, preferably one that has work to do in `store`.
+    fn with_footprint(&mut self, footprint: Footprint, table: u8, store: &Store) -> Command {
+        self.find(
+            |this| Command { table, ..this.rng.pick(&this.recent[&footprint]) },
+            |command| match footprint {
+                Footprint::NoKeys => true,
+                Footprint::UnnamedKeys => !store.unnamed_keys(command).is_empty(),
+                _ => !store.with_keys(&command.keys()).run(command).is_error(),
+            },
+        )
     }
 
     /// Searches for a write to one of the keys that `command` accesses, such that the result
@@ -150,8 +184,7 @@ impl ProgramGenerator {
             // The unnamed keys come last, and few other writes would meet them.
             let first = self.rng.below(keys.len());
             let (table, name) = self.rng.pick(&keys[first..]);
-            let is_write = |write: &Command| write.spec.has(WRITE) && write.keys().len() == 1;
-            let mut write = self.find(|this| this.any(table), is_write);
+            let mut write = self.write_of_one_key(table);
             let (_, old) = write.keys().pop()?;
             *write.args[1..].iter_mut().find(|arg| **arg == old)? = name;
             (!store.with_keys(&keys).commute(command, &write)).then_some(write)
@@ -187,6 +220,10 @@ impl ProgramGenerator {
             [] => self.any(table),
             commands => self.rng.pick(commands),
         }
+    }
+
+    fn write_of_one_key(&mut self, table: u8) -> Command {
+        self.find(|this| this.any(table), |write| write.spec.has(WRITE) && write.keys().len() == 1)
     }
 
     /// Returns the first wanted result of `generate`, or else any result.
