@@ -319,6 +319,11 @@ impl<'a> Committer<'a> {
         self.read_key(SHADOWS_KEY).await
     }
 
+    /// Fails if another node has changed the checkpoint.
+    pub(super) async fn check_current(&self) -> Result<()> {
+        if self.read_checkpoint().await? == self.stored { Ok(()) } else { Err(superseded()) }
+    }
+
     async fn commit(&mut self, next: StandbyCheckpoint, shadows: Option<Vec<u8>>) -> Result<()> {
         let (spool, large) = self.commit_batch(next, shadows.as_deref()).await?;
         for extent in &large {

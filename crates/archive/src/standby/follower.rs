@@ -264,6 +264,9 @@ impl<'a> Follower<'a> {
                 _ => {}
             }
         }
+        // The log also seems broken if the previous follower has committed between this one's reads of the
+        // checkpoint and the shadows. A needless load would delay the standby for minutes.
+        self.committer.check_current().await?;
         let (base, begun) = (self.base_of(&goal).await?, Instant::now());
         log::info!(target: "archive", "loading the primary's state of {}", time::format(goal.time().unwrap_or_default()));
         // The present state may be the last good copy, so a dry run must first show that the load
