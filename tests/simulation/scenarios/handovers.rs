@@ -112,6 +112,8 @@ fn children_of_a_split_or_merge_wait_for_the_clients_of_a_slow_node() {
             cluster.resume(slow);
             queues.into_iter().for_each(|(key, workers)| assert_served_in_order(key, workers));
             settle(cluster, 1);
+            // The pause may have outlasted the slow node's serving lease, which its next ping renews.
+            cluster.advance(ms(600));
         }
     });
 }
