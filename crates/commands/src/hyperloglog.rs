@@ -147,35 +147,37 @@ fn pfcount(call: &mut Call<'_>) -> CommandResult {
             Some(item) => count_once(item.value().string()?, hasher)?,
             None => 0,
         },
-        _ => sketch::estimate(&union(call)?.0),
+        _ => union(call)?.0.borrow().count()?,
     };
     call.reply.int(count);
     Ok(())
 }
 
-/// Returns the register-wise maximum of the sketches of all keys, and whether any of them is dense.
-fn union(call: &mut Call<'_>) -> CommandResult<([u8; REGISTERS], bool)> {
-    let (mut registers, mut dense) = ([0; REGISTERS], false);
+/// Returns the union of the sketches of all keys as a dense sketch, and whether any of them is dense.
+fn union(call: &mut Call<'_>) -> CommandResult<(SketchBuf, bool)> {
+    let (mut union, mut dense) = (SketchBuf::new_dense(), false);
     for (index, _) in call.distinct_keys(0..call.args.len()) {
         let KeyRef { table, hash, name } = call.key_at(index);
         let Some(item) = call.tables.get(table, hash, name) else { continue };
         let sketch = Sketch::read(item.value().string()?)?;
-        sketch.merge_into(&mut registers)?;
+        union.raise_dense(sketch)?;
         dense |= sketch.is_dense();
     }
-    Ok((registers, dense))
+    Ok((union, dense))
 }
 
 fn pfmerge(call: &mut Call<'_>) -> CommandResult {
-    let (registers, dense) = union(call)?;
+    let (union, dense) = union(call)?;
     let mut sketch = match call.get() {
         Some(item) => SketchBuf::copy_of(Sketch::read(item.value().string()?)?),
         None => SketchBuf::new(),
     };
     if dense {
-        sketch.make_dense()?;
+        sketch.set_dense(&union);
+        sketch.mark_stale();
+    } else {
+        sketch.merge(&union, SPARSE_BYTES_MAX)?;
     }
-    sketch.merge(&registers, SPARSE_BYTES_MAX)?;
     put(call, call.key(), &sketch);
     call.reply.ok();
     Ok(())

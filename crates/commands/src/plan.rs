@@ -437,23 +437,15 @@ impl PartsBuilder {
 }
 
 fn gather(spec: &Spec, data: &Data, argv: Argv<'_>, place: &RoutingContext<'_>) -> Plan {
-    if spec.flags & BLOCKING != 0
-        && let Err(error) = blocking_plan::check(spec, argv)
-    {
-        return Plan::Rejected(error);
-    }
     let head = place.head_of(spec, data, argv);
     let mut coordinator_ops = Batch::new();
     coordinator_ops.push(head, argv.from(1));
-    let mut parts: BTreeMap<PartitionId, TxnPart> = BTreeMap::new();
-    let (mut too_long, mut keys) = (false, 0);
+    let (mut too_long, mut keys, mut first, mut is_spread) = (false, 0, None, false);
     Redis::keys(&coordinator_ops.op(0), &mut |table, key| {
         keys += 1;
         too_long |= key.len() > place.key_bytes_max;
-        let lock_key = LockKey::Key(table, key.to_vec());
         let partition = place.slot_map.partition_of_key(table, key);
-        let lock_requests = &mut parts.entry(partition).or_default().locks;
-        lock_requests.push(LockRequest { key: lock_key, access: spec.access() });
+        is_spread |= *first.get_or_insert(partition) != partition;
     });
     if too_long {
         return key_too_long(place);
@@ -462,10 +454,22 @@ fn gather(spec: &Spec, data: &Data, argv: Argv<'_>, place: &RoutingContext<'_>) 
     // whole partition.
     let has_dynamic_keys =
         sort::has_dynamic_keys(spec, argv.from(1)) && place.partitions().count() > 1;
-    if parts.len() <= 1 && !has_dynamic_keys {
+    if !is_spread && !has_dynamic_keys {
         let code = spec.read_only_code().filter(|_| keys == 1).unwrap_or(head.code);
         return Plan::One(OpHead { code, ..head });
     }
+    if spec.flags & BLOCKING != 0
+        && let Err(error) = blocking_plan::check(spec, argv)
+    {
+        return Plan::Rejected(error);
+    }
+    let mut parts: BTreeMap<PartitionId, TxnPart> = BTreeMap::new();
+    Redis::keys(&coordinator_ops.op(0), &mut |table, key| {
+        let lock_key = LockKey::Key(table, key.to_vec());
+        let partition = place.slot_map.partition_of_key(table, key);
+        let lock_requests = &mut parts.entry(partition).or_default().locks;
+        lock_requests.push(LockRequest { key: lock_key, access: spec.access() });
+    });
     for part in parts.values_mut() {
         part.locks.sort_unstable();
         part.locks.dedup();

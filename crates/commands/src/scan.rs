@@ -22,17 +22,20 @@
 use super::argv::{Argv, ArgvBuf};
 use super::cluster_mode::NodeShare;
 use super::codes;
+use super::command::Spec;
 use super::iteration::{parse_cursor, write_scan_reply};
+use super::plan::{Plan, plan};
 use super::reply::{Reply, read_array, read_bulk};
 use super::routing::RoutingContext;
 use hashbrown::HashTable;
 use quorate_base::ids::{PartitionId, TableIndex};
 use quorate_base::slots::slot_of;
-use quorate_batch::{Batch, OpCode, OpHead};
+use quorate_batch::{Batch, OpCode, OpHead, Replies};
 use quorate_cluster::slots::{Partitions, SlotMap};
 use quorate_store::number::parse_int;
 use quorate_store::table::{CURSOR_BITS, TableCursor};
 use quorate_store::tables::KeyHasher;
+use std::collections::BTreeMap;
 
 /// The maximum number of keys that one `SCAN` call visits, regardless of `COUNT`.
 const PAGE_KEYS_MAX: usize = 16 << 10;
@@ -217,17 +220,23 @@ impl ClusterScan {
                     return None;
                 }
                 let partition = self.partitions.at(random % u64::from(count) + u64::from(*queried));
-                let args = [(*random as i64).to_string()];
-                batch.push(head(codes::RANDOMKEY, partition), args.iter().map(String::as_bytes));
+                let mut digits = itoa::Buffer::new();
+                let seed = digits.format(random.cast_signed()).as_bytes();
+                batch.push(head(codes::RANDOMKEY, partition), [seed]);
                 Some(partition)
             }
         }
     }
 
-    /// Returns the next step as a list of batches, which is empty if the scan has finished.
-    pub fn parts(&self) -> Vec<(PartitionId, Batch)> {
-        let mut batch = Batch::new();
-        Vec::from_iter(self.step(&mut batch).map(|partition| (partition, batch)))
+    /// Returns whether the reply has only a few keys.
+    fn is_small(&self) -> bool {
+        match &self.kind {
+            ScanKind::Page { options, .. } => {
+                !options.argv().from(0).any(|arg| arg.eq_ignore_ascii_case(b"count"))
+            }
+            ScanKind::Random { .. } => true,
+            ScanKind::Keys { .. } | ScanKind::Failed(_) => false,
+        }
     }
 
     /// Processes a partition's reply to the last `step`: collects its keys and advances the scan.
@@ -308,6 +317,69 @@ impl ClusterScan {
             ScanKind::Keys { pages, count, .. } => {
                 reply.array(count);
                 pages.iter().for_each(|page| reply.raw(page));
+            }
+        }
+    }
+}
+
+/// Consecutive scans of one pipeline, whose steps share batches. A client that samples a table with 100
+/// `RANDOMKEY`s would otherwise wait for 100 round trips to the leader.
+#[derive(Debug)]
+pub struct ScanRun {
+    /// The scans, in the order of their requests.
+    pub scans: Vec<ClusterScan>,
+    /// For each of the last parts, the indexes of the scans whose steps it has.
+    asked: Vec<Vec<usize>>,
+}
+
+impl ScanRun {
+    /// The most scans in a run.
+    const SCANS_MAX: usize = 128;
+
+    /// Creates a run of one scan.
+    pub fn new(first: ClusterScan) -> ScanRun {
+        ScanRun { scans: vec![first], asked: Vec::new() }
+    }
+
+    /// Adds a request to the run, and returns false if it cannot be part of it. Only scans with small replies can.
+    pub fn push(&mut self, spec: &Spec, argv: Argv<'_>, place: &RoutingContext<'_>) -> bool {
+        let is_scan =
+            spec.data().is_some_and(|data| matches!(data.code, codes::SCAN | codes::RANDOMKEY));
+        if is_scan
+            && spec.accepts_arity(argv.len())
+            && self.scans.len() < Self::SCANS_MAX
+            && self.scans[0].is_small()
+            && let Plan::Scan(scan) = plan(spec, argv, place)
+            && scan.is_small()
+        {
+            self.scans.push(scan);
+            return true;
+        }
+        false
+    }
+
+    /// Returns the next step of each unfinished scan, in one batch for each partition.
+    pub fn parts(&mut self) -> Vec<(PartitionId, Batch)> {
+        let (mut parts, mut step) = (BTreeMap::<_, (Batch, Vec<usize>)>::new(), Batch::new());
+        for (index, scan) in self.scans.iter().enumerate() {
+            if let Some(partition) = scan.step(&mut step) {
+                let (batch, asked) = parts.entry(partition).or_default();
+                batch.push_op(&step.op(0));
+                asked.push(index);
+                step.clear();
+            }
+        }
+        let all;
+        (all, self.asked) =
+            parts.into_iter().map(|(id, (batch, asked))| ((id, batch), asked)).unzip();
+        all
+    }
+
+    /// Processes the replies to the last [parts](ScanRun::parts).
+    pub fn on_replies(&mut self, all: &[Replies]) {
+        for (asked, replies) in self.asked.iter().zip(all) {
+            for (position, index) in asked.iter().enumerate() {
+                self.scans[*index].on_reply(replies.get(position));
             }
         }
     }

@@ -32,7 +32,7 @@ use quorate_commands::cluster_mode::NodeShare;
 use quorate_commands::commit_plan::ReplyLayouts;
 use quorate_commands::plan::{self, Plan, ReplyLayout, RoutingContext};
 use quorate_commands::reply::Reply;
-use quorate_commands::scan::ClusterScan;
+use quorate_commands::scan::ScanRun;
 use quorate_commands::spec::{self, Spec};
 use quorate_commands::transaction::discarded;
 use quorate_commands::{Redis, is_replaced, refusal_text};
@@ -237,10 +237,10 @@ impl Divided for FanOut<'_> {
     }
 }
 
-impl Divided for ClusterScan {
-    /// Continues at the scan's cursor.
+impl Divided for ScanRun {
+    /// Continues at each scan's cursor.
     fn divide_again(&mut self, place: &RoutingContext<'_>) -> Option<Vec<(PartitionId, Batch)>> {
-        self.follow_partitions(place.slot_map);
+        self.scans.iter_mut().for_each(|scan| scan.follow_partitions(place.slot_map));
         Some(self.parts())
     }
 }

@@ -17,6 +17,7 @@ use quorate_commands::node_query::NodeQuery;
 use quorate_commands::plan::{self, Plan};
 use quorate_commands::pubsub::PubSubCall;
 use quorate_commands::reply::Reply;
+use quorate_commands::scan::ScanRun;
 use quorate_commands::spec::{COUNTS_KEYS, Spec};
 use quorate_commands::{refusal_text, session, spec};
 use quorate_pubsub::TopicKind;
@@ -153,9 +154,10 @@ impl Session {
                     self.executor.run_divided(&mut command, batches, limit, recorder).await?;
                 command.layout.merge(&replies, &mut reply);
             }
-            Plan::Scan(mut scan) => {
-                Box::pin(self.run_scan(&mut scan)).await?;
-                scan.finish(&mut reply);
+            Plan::Scan(scan) => {
+                let mut run = ScanRun::new(scan);
+                Box::pin(self.run_scans(&mut run)).await?;
+                run.scans.remove(0).finish(&mut reply);
             }
             Plan::Session(run) => {
                 session::run(run, client, &self.worker.node.stats(), argv, &mut reply);

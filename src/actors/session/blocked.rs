@@ -5,7 +5,6 @@
 //! Later commands of the client wait. The Session keeps reading the socket, so that it detects a
 //! disconnect.
 
-use super::guard::surely_passes;
 use super::input::Input;
 use super::request::UNCHARGED_BYTES_MAX;
 use super::{Session, place};
@@ -21,12 +20,13 @@ use quorate_batch::retry::RetryBudget;
 use quorate_batch::{Batch, Replies};
 use quorate_cluster::presence::Period;
 use quorate_cluster::slots::SlotMap;
-use quorate_commands::argv::Argv;
-use quorate_commands::blocked::wait::{BlockedWait, LeaderTenure, NodeView, STALL, WaitStep};
+use quorate_commands::blocked::wait::{
+    BlockedWait, LeaderTenure, NodeView, STALL, WaitStep, align_timeout,
+};
 use quorate_commands::blocked::{BlockedCall, Pop, is_nil};
 use quorate_commands::pop_run::{PopRun, final_replies};
 use quorate_commands::reply::Reply;
-use quorate_commands::spec::{self, Spec, WRITE};
+use quorate_commands::spec::{Spec, WRITE};
 use quorate_proxy::recovery::{MergeRule, tag_transaction};
 use quorate_scripting::attempts::write_result;
 use quorate_transport::stream::HALF_CLOSE_GRACE;
@@ -126,35 +126,21 @@ impl Session {
     /// Tries a pop together with the pops that follow it in the input, as a [`PopRun`]. Returns
     /// whether the first has been answered. The answered ones are then no longer in the input.
     async fn pop_without_waiting(&mut self, first: &BlockedCall) -> io::Result<bool> {
-        if self.mute || self.state.has_modes || !self.is_login_current() {
-            return Ok(false);
-        }
-        let Session { input, state, worker, executor, out, .. } = self;
-        let (mut run, place) = (PopRun::default(), place(&state.client, worker));
-        let mut add = |argv: Argv<'_>| {
-            spec::find(argv).is_some_and(|spec| {
-                surely_passes(spec, argv, state, worker) && run.push(spec, argv, &place)
-            })
-        };
-        if add(first.argv()) {
-            input.peek(add);
-        }
+        let mut run = PopRun::default();
+        self.peek_run(Some(first.argv()), |spec, argv, place| run.push(spec, argv, place));
         let Some((partition, batch)) = run.into_request() else { return Ok(false) };
-        let (router, period) = (&worker.router, executor.period());
+        let (router, period) = (&self.worker.router, self.executor.period());
         let outcome =
             router.execute_for(period, router.route(partition), batch, Replies::default());
         let (_, replies) = outcome.await.map_err(|_| stopping())?;
         let mut replies = final_replies(&replies);
         let Some(reply) = replies.next() else { return Ok(false) };
-        out.extend_from_slice(reply);
+        self.out.extend_from_slice(reply);
         for reply in replies {
-            let Some(spec) = input.next().ok().flatten().and_then(spec::find) else { break };
-            worker.statistics.count_call(spec);
-            worker.statistics.note_reply(Some(spec), reply);
-            state.client.usage.commands += 1;
-            out.extend_from_slice(reply);
+            self.skip_answered(reply);
+            self.out.extend_from_slice(reply);
         }
-        input.consume();
+        self.input.consume();
         Ok(true)
     }
 }
@@ -163,7 +149,8 @@ impl BlockedClient<'_> {
     fn new(session: &mut Session, mut call: BlockedCall, ms: u64) -> BlockedClient<'_> {
         let Session { worker, entry, state, .. } = &*session;
         call.set_waiter(worker.blocked.new_waiter(&entry.waker, state.client.id));
-        let (wait, begun) = (BlockedWait::new(call, ms), Instant::now());
+        let begun = Instant::now();
+        let wait = BlockedWait::new(call, align_timeout(ms, worker.clock.micros(begun) / 1000));
         let hangup = Hangup { patient_until: Some(begun + HALF_CLOSE_GRACE), timer: None };
         let (joins, budget) = Default::default();
         BlockedClient { session, wait, begun, hangup, joins, budget }

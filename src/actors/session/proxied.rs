@@ -107,7 +107,7 @@ pub(super) fn admit(
     argv: Argv<'_>,
     gathered: usize,
     state: &mut State,
-    worker: &WorkerState,
+    worker: &Rc<WorkerState>,
 ) -> bool {
     let Some(proxied) = state.proxied.as_mut().filter(|own| own.link.is_pipelined()) else {
         return true;
@@ -127,12 +127,17 @@ pub(super) fn admit(
 }
 
 /// Returns whether a command will log a receipt, or `None` if the proxy expects none.
-fn logging_of(spec: &Spec, argv: Argv<'_>, worker: &WorkerState) -> Option<Logging> {
+fn logging_of(spec: &Spec, argv: Argv<'_>, worker: &Rc<WorkerState>) -> Option<Logging> {
     if CommandEffect::of_call(spec, argv) != CommandEffect::Write {
         return None;
     }
     let Some(callee) = spec.callee() else { return Some(Logging::Always) };
-    Some(match worker.scripts.cache.borrow().find(callee, argv.get(1), (worker.setup.clock)()) {
+    let now = (worker.setup.clock)();
+    // Another node may have flushed or replaced the script.
+    if script_catalog::lease_expired(worker, now) {
+        return Some(Logging::Unknown);
+    }
+    Some(match worker.scripts.cache.borrow().find(callee, argv.get(1), now) {
         Some(script) if script.flags.has(ScriptFlags::NO_WRITES) => Logging::Never,
         Some(_) => Logging::Always,
         None => Logging::Unknown,

@@ -3,7 +3,7 @@
 //! Nothing here waits. A command is answered at once, joins the [`Executor`]'s *round* (the
 //! pipelined commands that run together), or ends the round with the [`Next`] action.
 
-use super::guard::{Denied, authorise};
+use super::guard::{Denied, authorise, surely_passes};
 use super::input::GATHER_BYTES_MAX;
 use super::next::{Barrier, Deferral, Next};
 use super::programs::{add_cached_call, add_exec, cached_scripts};
@@ -19,7 +19,7 @@ use quorate_batch::machine::Scope;
 use quorate_commands::argv::Argv;
 use quorate_commands::client::{Client, SessionAction};
 use quorate_commands::gate::waits_for_exec;
-use quorate_commands::plan::{self, Plan};
+use quorate_commands::plan::{self, Plan, RoutingContext};
 use quorate_commands::pubsub::PubSubCall;
 use quorate_commands::reply::Reply;
 use quorate_commands::request_plan::{PlanSettings, RequestPlan, plan_request, route_request};
@@ -132,6 +132,36 @@ impl Session {
             let _ = self.charge(working.saturating_sub(self.executor.round.memory()));
         }
         next
+    }
+
+    /// Offers `first`, and then the requests in the input, to a run of similar commands until `push` returns false.
+    /// It stops before any request that needs more than the usual checks. The requests stay in the input.
+    pub(super) fn peek_run(
+        &self,
+        first: Option<Argv<'_>>,
+        mut push: impl FnMut(&'static Spec, Argv<'_>, &RoutingContext<'_>) -> bool,
+    ) {
+        if self.mute || self.state.has_modes || !self.is_login_current() {
+            return;
+        }
+        let (state, worker) = (&self.state, &*self.worker);
+        let place = place(&state.client, worker);
+        let mut add = |argv: Argv<'_>| {
+            spec::find(argv).is_some_and(|spec| {
+                surely_passes(spec, argv, state, worker) && push(spec, argv, &place)
+            })
+        };
+        if first.is_none_or(&mut add) {
+            self.input.peek(add);
+        }
+    }
+
+    /// Passes over the next request in the input, which a run has answered with `reply`.
+    pub(super) fn skip_answered(&mut self, reply: &[u8]) {
+        let Some(spec) = self.input.next().ok().flatten().and_then(spec::find) else { return };
+        self.worker.statistics.count_call(spec);
+        self.worker.statistics.note_reply(Some(spec), reply);
+        self.state.client.usage.commands += 1;
     }
 }
 
@@ -447,7 +477,7 @@ fn apply_modes(
     spec: &'static Spec,
     argv: Argv<'_>,
     state: &mut State,
-    worker: &WorkerState,
+    worker: &Rc<WorkerState>,
     executor: &mut Executor,
 ) -> ControlFlow<Option<Next>> {
     let gathered = executor.round.len();

@@ -743,6 +743,20 @@ fn lose_replies(cluster: &Cluster, client: &mut Client, lines: &[&str]) {
 }
 
 #[test]
+fn script_that_another_node_has_flushed_is_reported_as_missing() {
+    Setup::new().with("partitions: 2").detects(Rule::NodesCutWindows).run(|cluster| {
+        let mut client = begin_with_reader(cluster);
+        let digest = client.call("SCRIPT LOAD return(1)").replace('"', "");
+        let call = format!("EVALSHA {digest} 0");
+        assert_eq!(client.call(&call), "1");
+        assert_eq!(cluster.call(node_of(&mut client) % 3 + 1, "SCRIPT FLUSH"), "OK");
+        lose_replies(cluster, &mut client, &[&call, &format!("INCR {LOW}")]);
+        assert!(client.reply().starts_with("-NOSCRIPT"));
+        assert_eq!(client.reply(), "1");
+    });
+}
+
+#[test]
 fn script_without_a_receipt_returns_its_reply_from_before_a_later_write() {
     let [in_place, long, under_locks, missing] = [
         format!("FCALL get 1 {LOW} 0"),

@@ -36,6 +36,15 @@ pub const STALL: Duration = Duration::from_millis(250);
 /// is served sooner saves that write.
 const CHECK_IN_DELAY: Duration = Duration::from_millis(100);
 
+/// Returns a timeout of `ms` that begins at the time `now_ms`, extended by at most a sixteenth and at most 64 ms.
+///
+/// The extended timeouts of many idle workers end together, so they wake their thread once. Redis has the same effect,
+/// because an idle server checks its timeouts only ten times a second.
+pub fn align_timeout(ms: u64, now_ms: u64) -> u64 {
+    let step = 1 << (ms / 16).clamp(1, 64).ilog2();
+    ms + (step - now_ms.wrapping_add(ms) % step) % step
+}
+
 /// A partition's leader, its term, and the link to it. If any of these changes, the leader no
 /// longer has this node's clients in its queues.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -158,7 +158,10 @@ impl<'a> Sketch<'a> {
         if self.is_dense() {
             let mut others = [0; REGISTERS];
             unpack(&self.bytes[HEADER_BYTES..], &mut others);
-            registers.iter_mut().zip(others).for_each(|(rank, other)| *rank = other.max(*rank));
+            registers
+                .iter_mut()
+                .zip(&others)
+                .for_each(|(rank, other)| *rank = u8::max(*rank, *other));
             return Ok(());
         }
         self.each_run(|first, run| {
@@ -226,7 +229,7 @@ pub(crate) fn add_to_dense<'e>(
 }
 
 /// Estimates the number of distinct elements from unpacked registers.
-pub(crate) fn estimate(registers: &[u8; REGISTERS]) -> i64 {
+fn estimate(registers: &[u8; REGISTERS]) -> i64 {
     Histogram::of(registers).estimate()
 }
 
@@ -277,6 +280,14 @@ impl SketchBuf {
         let mut runs = RunBuffer::default();
         runs.push(0, REGISTERS);
         bytes.extend_from_slice(runs.bytes());
+        SketchBuf { bytes }
+    }
+
+    /// Creates an empty sketch in the dense encoding, without a cached count.
+    pub(crate) fn new_dense() -> SketchBuf {
+        let mut bytes = vec![0; DENSE_BYTES];
+        bytes[..MAGIC.len()].copy_from_slice(MAGIC);
+        (bytes[FORM_AT], bytes[STALE_AT]) = (DENSE, STALE);
         SketchBuf { bytes }
     }
 
@@ -331,43 +342,57 @@ impl SketchBuf {
         if self.borrow().is_dense() {
             return Ok(());
         }
-        let mut registers = [0; REGISTERS];
-        self.borrow().merge_into(&mut registers)?;
-        self.set_dense(&registers);
+        let mut dense = SketchBuf::new_dense();
+        dense.raise_dense(self.borrow())?;
+        self.set_dense(&dense);
         Ok(())
     }
 
-    /// Replaces the sketch's registers with `registers`, in the dense encoding.
-    fn set_dense(&mut self, registers: &[u8; REGISTERS]) {
+    /// Replaces the sketch's encoding and registers with those of a dense sketch.
+    pub(crate) fn set_dense(&mut self, dense: &SketchBuf) {
         self.bytes.truncate(HEADER_BYTES);
         self.bytes[FORM_AT] = DENSE;
-        self.bytes.reserve_exact(DENSE_BYTES - HEADER_BYTES);
-        let (fours, _) = registers.as_chunks::<4>();
-        self.bytes.extend(fours.iter().flat_map(|four| pack(*four)));
+        self.bytes.extend_from_slice(&dense.bytes[HEADER_BYTES..]);
     }
 
-    /// Raises the sketch's registers to `registers`, for `PFMERGE`. Each given rank must be at
-    /// least the sketch's current rank, so `registers` must be a union that includes this sketch.
+    /// Raises each register of this sketch, which must be dense, to that of `other`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if `other` is malformed. This sketch may then be partly updated.
+    pub(crate) fn raise_dense(&mut self, other: Sketch<'_>) -> Result<(), Corrupted> {
+        let packed = &mut self.bytes[HEADER_BYTES..];
+        if other.is_dense() {
+            raise_packed(packed, &other.bytes[HEADER_BYTES..]);
+            return Ok(());
+        }
+        other.each_run(|first, run| {
+            for register in (first..first + run.registers).take_while(|_| run.rank > 0) {
+                set_rank(packed, register, run.rank.max(rank_at(packed, register)));
+            }
+        })
+    }
+
+    /// Raises the sketch's registers to those of `union`, for `PFMERGE`. That must be a dense sketch that
+    /// includes this one.
     ///
     /// # Errors
     ///
     /// Fails if the sketch's registers are malformed.
-    pub(crate) fn merge(
-        &mut self,
-        registers: &[u8; REGISTERS],
-        sparse_max: usize,
-    ) -> Result<(), Corrupted> {
+    pub(crate) fn merge(&mut self, union: &SketchBuf, sparse_max: usize) -> Result<(), Corrupted> {
         self.mark_stale();
-        if self.borrow().is_dense() {
-            self.set_dense(registers);
-            return Ok(());
-        }
-        let mut from = RunPosition::FIRST;
-        for (register, &rank) in registers.iter().enumerate().filter(|(_, rank)| **rank > 0) {
-            if self.raise_sparse(&mut from, register, rank, sparse_max)? == RaiseOutcome::NeedsDense
+        let (packed, mut from) = (&union.bytes[HEADER_BYTES..], RunPosition::FIRST);
+        let groups =
+            packed.as_chunks::<6>().0.iter().enumerate().filter(|(_, six)| **six != [0; 6]);
+        for register in groups.flat_map(|(group, _)| 8 * group..8 * (group + 1)) {
+            let rank = rank_at(packed, register);
+            if self.borrow().is_dense()
+                || rank > 0
+                    && self.raise_sparse(&mut from, register, rank, sparse_max)?
+                        == RaiseOutcome::NeedsDense
             {
-                self.set_dense(registers);
-                return Ok(());
+                self.set_dense(union);
+                break;
             }
         }
         Ok(())
@@ -621,9 +646,18 @@ fn unpack(packed: &[u8], registers: &mut [u8; REGISTERS]) {
     }
 }
 
-/// Packs four registers into three bytes of the dense encoding.
-fn pack([a, b, c, d]: [u8; 4]) -> [u8; 3] {
-    [a | b << 6, b >> 2 | c << 4, c >> 4 | d << 2]
+/// Raises each packed register to its counterpart in `other`. Eight are compared at once, without unpacking them.
+fn raise_packed(packed: &mut [u8], other: &[u8]) {
+    // The highest bit of each register.
+    const HIGH: u64 = 0x8208_2082_0820;
+    let read = |&[a, b, c, d, e, f]: &[u8; 6]| u64::from_le_bytes([a, b, c, d, e, f, 0, 0]);
+    for (six, others) in packed.as_chunks_mut().0.iter_mut().zip(other.as_chunks().0) {
+        let (own, other) = (read(six), read(others));
+        // The subtraction compares the lower five bits, which decide if the highest are equal.
+        let keeps = (own & !other | !(own ^ other) & ((own | HIGH) - (other & !HIGH))) & HIGH;
+        let mask = (keeps << 1) - (keeps >> 5);
+        six.copy_from_slice(&(own & mask | other & !mask).to_le_bytes()[..6]);
+    }
 }
 
 /// The number of registers with each rank.
@@ -729,6 +763,25 @@ mod tests {
         registers
     }
 
+    fn dense_of(registers: &[u8; REGISTERS]) -> SketchBuf {
+        let mut dense = SketchBuf::new_dense();
+        for (register, rank) in registers.iter().enumerate() {
+            set_rank(&mut dense.bytes[HEADER_BYTES..], register, *rank);
+        }
+        dense
+    }
+
+    #[test]
+    fn packed_registers_are_raised_for_every_pair_of_ranks_in_every_position() {
+        for shift in 0..8 {
+            let own: [u8; REGISTERS] = std::array::from_fn(|at| ((at + shift) % 64) as u8);
+            let other: [u8; REGISTERS] = std::array::from_fn(|at| ((at + shift) / 64 % 64) as u8);
+            let mut raised = dense_of(&own);
+            raised.raise_dense(dense_of(&other).borrow()).unwrap();
+            assert!(raised == dense_of(&std::array::from_fn(|at| own[at].max(other[at]))));
+        }
+    }
+
     /// The expected lengths, checksums and counts come from adding `e0`, `e1` and so on in
     /// redis-server 7.0.15.
     #[test]
@@ -771,7 +824,7 @@ mod tests {
             let (mut merged, source) = (counted(one, SPARSE_MAX), counted(other, SPARSE_MAX));
             let mut both = registers(&source);
             merged.borrow().merge_into(&mut both).unwrap();
-            merged.merge(&both, SPARSE_MAX).unwrap();
+            merged.merge(&dense_of(&both), SPARSE_MAX).unwrap();
             assert_eq!(registers(&merged), both);
             assert_eq!(merged.borrow().count(), Ok(estimate(&both)));
         }
@@ -783,7 +836,7 @@ mod tests {
         let mut one_by_one = merged.clone();
         let mut both = registers(&source);
         merged.borrow().merge_into(&mut both).unwrap();
-        merged.merge(&both, SPARSE_MAX).unwrap();
+        merged.merge(&dense_of(&both), SPARSE_MAX).unwrap();
         for (register, &rank) in both.iter().enumerate().filter(|(_, rank)| **rank > 0) {
             let mut from = RunPosition::FIRST;
             one_by_one.raise_sparse(&mut from, register, rank, SPARSE_MAX).unwrap();
@@ -805,7 +858,7 @@ mod tests {
     fn impossible_ranks_still_yield_a_count() {
         let mut dense = SketchBuf::new();
         for rank in 0..64 {
-            dense.set_dense(&[rank; REGISTERS]);
+            dense.set_dense(&dense_of(&[rank; REGISTERS]));
             dense.mark_stale();
             let count = dense.borrow().count().unwrap();
             assert!(count >= 0 || rank >= 49, "all of rank {rank}: {count}");
@@ -853,7 +906,7 @@ mod tests {
             prop_assert_eq!(sketch.merge_into(&mut raised).is_ok(), sketch.count().is_ok());
             sketch.runs_as_text();
             let mut merged = SketchBuf::copy_of(sketch);
-            if merged.merge(&raised, 40).is_ok() && sketch.count().is_ok() {
+            if merged.merge(&dense_of(&raised), 40).is_ok() && sketch.count().is_ok() {
                 prop_assert_eq!(registers(&merged), raised);
             }
             let mut added = SketchBuf::copy_of(sketch);

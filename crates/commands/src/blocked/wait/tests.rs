@@ -141,3 +141,12 @@ fn pause_delays_a_pop_but_not_the_read_that_confirms_a_timeout() {
     world.wait.on_pause_ended();
     assert_eq!(world.step(), "attempt");
 }
+
+#[test]
+fn timeouts_that_begin_close_together_end_together() {
+    let ends = |ms| [1_000, 1_001, 1_016].map(|now| now + align_timeout(ms, now));
+    assert_eq!(ends(0), [1_000, 1_001, 1_016]);
+    assert_eq!(ends(31), [1_031, 1_032, 1_047]);
+    assert_eq!(ends(1_000), [2_016; 3]);
+    assert_eq!(ends(60_000), [61_056; 3]);
+}
