@@ -163,6 +163,7 @@ class Cluster:
         self.peer_ports = peer
         self.http_ports = web
         self.processes = {}
+        self.proxy_pid = None
 
     def start(self, node):
         """Starts or restarts a node, without waiting for it to be ready."""
@@ -226,6 +227,7 @@ class Cluster:
         url = f"redis://{self.hosts[0]}:{self.client_ports[0]}"
         command = [os.environ["QUORATE_BINARY"], "proxy", "--url", url, "--listen", f"{LOOPBACK}:{port}"]
         with log.open("ab") as output, subprocess.Popen(command, stdout=output, stderr=output) as process:
+            self.proxy_pid = process.pid
             try:
                 while is_free(port):
                     assert process.poll() is None, "the proxy exited"
