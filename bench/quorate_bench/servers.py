@@ -40,6 +40,7 @@ class Topology:
     tls: bool = False  # adds a TLS port to each node
     connections: int = None  # raises the limit on clients per node
     round_trip_us: int = 0  # delays the traffic between Quorate's nodes
+    sync_us: int = 0  # makes each sync sleep this long instead, in Quorate and in Redis
     extra: str = ""  # more lines for cluster.yaml
 
 
@@ -262,12 +263,15 @@ class Fleet:
         return node
 
     def start(self, program, topology, wrapper=()):
-        """Starts a server and waits until it is ready. `wrapper` precedes Quorate's command."""
+        """Starts a server and waits until it is ready. `wrapper` precedes its command."""
         server = self.new_server(program)
+        if topology.sync_us:
+            library = programs.native("slow_sync", self.directory, "-shared", "-fPIC")
+            wrapper = ["env", f"LD_PRELOAD={library}", f"SYNC_US={topology.sync_us}", *wrapper]
         if program.is_quorate:
             self._start_quorate(server, topology, wrapper)
         else:
-            self._start_redis(server, topology)
+            self._start_redis(server, topology, wrapper)
         return server
 
     def start_etcd(self, program):
@@ -377,9 +381,9 @@ class Fleet:
             output_of([self.quorate.path, "--role", "certs", self.directory / "certs",
                        "--config", server.config], 60)
 
-    def _start_redis(self, server, topology):
+    def _start_redis(self, server, topology, wrapper):
         def start_node(ports, *arguments):
-            command = [server.program.path, "--bind", "127.0.0.1", "--port", ports["client"],
+            command = [*wrapper, server.program.path, "--bind", "127.0.0.1", "--port", ports["client"],
                        "--dir", server.directory / "data", "--save", "", *arguments]
             server.nodes.append(self.spawn(server.program.name, command, ports))
             server.nodes[-1].wait_ready()

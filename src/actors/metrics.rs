@@ -30,6 +30,7 @@ use actix::{
 use quorate_base::ids::{ClusterId, Incarnation, NodeId, Now, PartitionId, TABLES, TableIndex};
 use quorate_cluster::barrier::Readiness;
 use quorate_cluster::map::ClusterMap;
+use quorate_cluster::node_health::NodeHealth;
 use quorate_commands::client::{CLIENT_IDS_PER_NODE, client_id};
 use quorate_commands::spec;
 use quorate_commands::stats::{
@@ -43,9 +44,10 @@ use quorate_console::status_page::{LeaderChange, LogUsage};
 use quorate_pubsub::MessageCounts;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::sleep;
 
 /// The interval between samples of the node's metrics.
 const PERIOD: Duration = Duration::from_secs(1);
@@ -56,6 +58,9 @@ const GRACE_ELECTIONS: u32 = 3;
 /// The drift between the wall clock and the monotonic clock within one tick, in ms, at which the
 /// node logs a warning that the wall clock has jumped.
 const DRIFT_WARNING_MS: u64 = 1_000;
+
+/// The interval at which a waiting health check looks for a busy worker.
+const COMPUTING_POLL: Duration = Duration::from_millis(100);
 
 /// The console's Sessions use the upper half of the node's client ids.
 const CONSOLE_CLIENTS_FROM: u64 = CLIENT_IDS_PER_NODE / 2;
@@ -87,6 +92,8 @@ pub struct Metrics {
     /// The start of the console's current sample.
     interval: IntervalStart,
     history: HealthHistory,
+    /// The health at the last sample.
+    last_health: Option<NodeHealth>,
     /// The time at which the node started, in ms of the monotonic clock.
     started: u64,
     /// The clock readings at the last tick, for detecting jumps of the wall clock.
@@ -229,6 +236,7 @@ impl Metrics {
             history: HealthHistory::new(grace.as_millis() as u64),
             started: now.mono.wrapping_sub(now.wall.0.saturating_sub(env.started.0)),
             last_tick: now,
+            last_health: None,
             outage_samples: 0,
             is_stopping: false,
             is_reported_full: false,
@@ -735,15 +743,45 @@ impl Handler<Stopping> for Metrics {
     }
 }
 
+/// Returns a sender that passes a new health on to `answer`. If a worker turns out to be too busy to report it,
+/// `answer` gets `last` instead.
+fn or_last_health(
+    answer: oneshot::Sender<NodeHealth>,
+    last: NodeHealth,
+    is_computing: Arc<AtomicBool>,
+) -> oneshot::Sender<NodeHealth> {
+    let (sender, fresh) = oneshot::channel();
+    actix_rt::spawn(async move {
+        let computes = async {
+            while !is_computing.load(Ordering::Relaxed) {
+                sleep(COMPUTING_POLL).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            fresh = fresh => drop(fresh.map(|fresh| answer.send(fresh))),
+            () = computes => drop(answer.send(last)),
+        }
+    });
+    sender
+}
+
 impl Handler<HttpQuery> for Metrics {
     type Result = ();
 
     fn handle(&mut self, HttpQuery(request): HttpQuery, ctx: &mut Context<Self>) {
-        if let NodeRequest::Series(answer) = request {
-            // Here and below, a send fails only if the requester has gone.
-            let _ = answer.send(self.series.samples());
-            return;
-        }
+        // Here and below, a send fails only if the requester has gone.
+        let request = match request {
+            NodeRequest::Series(answer) => return drop(answer.send(self.series.samples())),
+            // A follower that applies a slow entry must not fail its probes.
+            NodeRequest::Health(answer) if let Some(last) = self.health_while_computing() => {
+                if self.router.is_computing.load(Ordering::Relaxed) {
+                    return drop(answer.send(last));
+                }
+                NodeRequest::Health(or_last_health(answer, last, self.router.is_computing.clone()))
+            }
+            request => request,
+        };
         let collect = ctx.address().send(Collect).into_actor(self);
         ctx.spawn(collect.map(|collected, metrics, _| {
             let Ok(Some((snapshot, details, readiness))) = collected else { return };

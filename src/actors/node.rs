@@ -51,6 +51,8 @@ pub struct ThreadLayout {
     pub workers: Vec<Thread>,
     /// The thread of the WAL writer.
     pub log: Thread,
+    /// The threads on which the WAL writer overlaps slow syncs, one for each write in flight.
+    pub syncers: Vec<Thread>,
     /// The thread of the snapshot store and of occasional file I/O, such as the user store's.
     pub files: Thread,
     /// The thread of the watchdog and of the PeerLinks.

@@ -100,6 +100,10 @@ pub struct Router {
     pub archive: watch::Sender<ArchiveStatus>,
     /// Whether the watchdog has found the disk of this node's log stalled.
     pub is_disk_stalled: Arc<AtomicBool>,
+    /// Whether the watchdog has found a worker in a long computation, such as a slow log entry.
+    pub is_computing: Arc<AtomicBool>,
+    /// Whether the control thread reaches no majority of the nodes.
+    pub is_cut_off: Arc<AtomicBool>,
     /// The current `limits.failover_wait` in ms, for the actors that get no settings.
     pub failover_wait_ms: Arc<AtomicU64>,
     /// The number of writing batches whose outcome this node has learned from receipts.
@@ -243,6 +247,8 @@ impl Router {
             gate,
             presence,
             is_disk_stalled: Arc::default(),
+            is_computing: Arc::default(),
+            is_cut_off: Arc::default(),
             archive: watch::Sender::default(),
             leader_changes: Arc::default(),
         })

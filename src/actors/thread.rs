@@ -10,12 +10,13 @@ use tokio::sync::oneshot;
 /// The capacity of a mailbox, in messages, unless its actor sets another. This is actix's default.
 const MAILBOX: usize = 16;
 
-/// A thread with a tokio runtime: an actix arbiter in the binary, or a simulated thread.
+/// A thread of the binary, or a simulated one. Tasks and actors need one with a tokio runtime, such as an
+/// actix arbiter.
 pub trait Executor: Debug + Send + Sync {
     /// Runs `job` on the thread, after all earlier jobs. Drops it if the thread has exited.
     fn execute(&self, job: Box<dyn FnOnce() + Send>);
 
-    /// Returns the CPU time of the thread in ms, or `None` if the thread has exited.
+    /// Returns the CPU time of the thread in ms, or `None` if it has exited or is not measured.
     fn cpu_ms(&self) -> Option<u64>;
 }
 

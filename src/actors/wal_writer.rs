@@ -5,6 +5,9 @@
 //! one sync (group commit), and each sender is notified. Most entries of tables with
 //! `durability: interval` are acknowledged after the write, and synced within a second.
 //!
+//! If syncs are slow, the actor does not wait for them. It passes each batch to one of a few other threads,
+//! and acknowledges the batches in order as they return.
+//!
 //! Between writes, the actor reads back entries for followers that need entries no longer in
 //! memory.
 //!
@@ -13,6 +16,7 @@
 
 use super::drained::run_when_drained;
 use super::interval::run_interval;
+use super::thread::Thread;
 use crate::actors::failpoint::{Failpoint, Point};
 use crate::actors::messages::bucket::{BucketAddress, Fetched, PersistNumbers, Persisted, Pinned};
 use crate::actors::messages::snapshot_store::{self, SnapshotStoreAddress};
@@ -29,6 +33,7 @@ use quorate_cluster::watchdog::LARGE_WRITE_BYTES;
 use quorate_config::Durability;
 use quorate_consensus::{Fetch, Persist};
 use quorate_partition::record::must_sync;
+use quorate_store::tables::Stopwatch;
 use quorate_sys::memory::{self, IdleDetector};
 use quorate_wal::directory::HeldReplica;
 use quorate_wal::log::Collected;
@@ -71,6 +76,18 @@ const RECORDS_BYTES_MAX: usize = 32 << 20;
 /// being written.
 const SPARES_MAX: usize = 4;
 
+/// The most writes in flight. More would gain little, and cloud disks limit their operations per second.
+pub const WRITES_IN_FLIGHT_MAX: usize = 4;
+
+/// Writes overlap once this many in a row have taken at least [`SLOW_SYNC_NS`] with their syncs. On a faster
+/// disk, waking another thread costs more than it saves.
+const SLOW_SYNCS_MIN: u32 = 16;
+const SLOW_SYNC_NS: u64 = 500_000;
+
+/// The size in bytes of the largest batch that overlaps. A larger one takes long on any disk, and already shares its
+/// sync among many requests.
+const OVERLAP_BYTES_MAX: u64 = 64 << 10;
+
 /// A function that stops the node with the given reason.
 pub type Stop = fn(&str);
 
@@ -83,6 +100,13 @@ pub struct WalWriter {
     records: Records,
     /// The pending acknowledgements of each Bucket.
     waiting: Vec<PendingAcks>,
+    /// The acknowledgements of each write in flight, oldest first.
+    in_flight: VecDeque<Vec<PendingAcks>>,
+    /// The threads that run those writes. The first is next.
+    syncers: VecDeque<Thread>,
+    /// The number of slow syncs since the last fast one.
+    slow_syncs: u32,
+    stopwatch: Stopwatch,
     /// Whether a pending record requires a sync, so that the next flush must sync after writing.
     urgent: bool,
     /// The queued reads. A leader has at most one fetch per follower outstanding.
@@ -141,6 +165,11 @@ pub struct Append {
     /// Whether any of the records requires a sync.
     sync: bool,
 }
+
+/// Reports that another thread has run a write and its sync, in this many nanoseconds.
+#[derive(Message)]
+#[rtype(result = "()")]
+struct WriteEnded(u64);
 
 /// Reads log entries back for a follower.
 #[derive(Message)]
@@ -270,6 +299,8 @@ impl WalWriter {
         log: SegmentLog,
         directory: Directory,
         counts: Arc<LogCounts>,
+        syncers: Vec<Thread>,
+        stopwatch: Stopwatch,
         stop: Stop,
         failpoint: Failpoint,
     ) -> WalWriter {
@@ -283,6 +314,10 @@ impl WalWriter {
             snapshot_store: None,
             records,
             waiting,
+            in_flight: VecDeque::new(),
+            syncers: syncers.into(),
+            slow_syncs: 0,
+            stopwatch,
             urgent,
             reads: VecDeque::new(),
             finished: false,
@@ -312,10 +347,10 @@ impl WalWriter {
 
     /// Writes all pending records, syncs if required, and acknowledges them to the Buckets.
     fn flush(&mut self) {
-        if self.records.is_empty() && self.waiting.iter().all(PendingAcks::is_empty) {
+        if !self.finish_writes(SegmentLog::await_writes) || !self.has_work() {
             return;
         }
-        let bytes = self.records.bytes() as u64;
+        let (bytes, begun) = (self.records.bytes() as u64, (self.stopwatch)());
         if bytes >= LARGE_WRITE_BYTES {
             self.counts.large_write.fetch_max(bytes, Ordering::Relaxed);
         }
@@ -335,15 +370,88 @@ impl WalWriter {
             if let Err(error) = self.timed_sync() {
                 return (self.stop)(&error.to_string());
             }
+            if bytes <= OVERLAP_BYTES_MAX {
+                self.note_speed((self.stopwatch)().saturating_sub(begun));
+            }
             self.failpoint.pass(|| Some(Point::LogSynced));
         }
         self.publish_stats();
         self.acknowledge(|waiting| &mut waiting.synced);
     }
 
+    fn has_work(&self) -> bool {
+        !self.records.is_empty() || !self.waiting.iter().all(PendingAcks::is_empty)
+    }
+
+    /// Like [`WalWriter::flush`], but leaves a slow sync to another thread. If all are in use, the records wait.
+    fn begin_flush(&mut self, ctx: &Context<Self>) {
+        if !self.has_work() {
+            return;
+        }
+        // A write that is acknowledged before its sync must follow no hole.
+        let overlaps = self.slow_syncs >= SLOW_SYNCS_MIN
+            && self.urgent
+            && self.records.bytes() as u64 <= OVERLAP_BYTES_MAX
+            && self.waiting.iter().all(|waiting| waiting.written.is_empty());
+        if !overlaps {
+            return self.flush();
+        } else if self.in_flight.len() >= self.syncers.len() {
+            return;
+        }
+        let begun = self
+            .with_reserve(WalWriter::note_segment)
+            .and_then(|()| self.with_reserve(|writer| writer.log.begin_write(&writer.records)));
+        let write = match begun {
+            Ok(Some(write)) => write,
+            Ok(None) => return self.flush(),
+            Err(error) => return (self.stop)(&error.to_string()),
+        };
+        self.records.clear();
+        self.urgent = false;
+        self.in_flight.push_back(self.waiting.iter_mut().map(std::mem::take).collect());
+        let (writer, stopwatch) = (ctx.address(), self.stopwatch);
+        self.syncers[0].execute(move || {
+            let begun = stopwatch();
+            write.run();
+            writer.do_send(WriteEnded(stopwatch().saturating_sub(begun)));
+        });
+        self.syncers.rotate_left(1);
+    }
+
+    /// Calls `finish` on the log, and acknowledges the writes that are then no longer in flight. Returns false
+    /// if the node must stop.
+    fn finish_writes(&mut self, finish: fn(&mut SegmentLog) -> Result<()>) -> bool {
+        if let Err(error) = finish(&mut self.log) {
+            (self.stop)(&error.to_string());
+            return false;
+        }
+        let finished = self.in_flight.len() - self.log.writes_in_flight();
+        for (bucket, acks) in
+            self.in_flight.drain(..finished).flat_map(|all| self.buckets.iter().zip(all))
+        {
+            if !acks.synced.is_empty() {
+                bucket.do_send(Persisted { numbers: acks.synced, spares: acks.spares });
+            }
+        }
+        true
+    }
+
+    fn note_speed(&mut self, sync_ns: u64) {
+        self.slow_syncs =
+            if sync_ns < SLOW_SYNC_NS { 0 } else { self.slow_syncs.saturating_add(1) };
+    }
+
+    fn record_sync(&self, took: Duration) {
+        // The reader samples the value, so a notification would be wasted.
+        self.counts.sync_durations.send_if_modified(|durations| {
+            durations.record(took, 1);
+            false
+        });
+    }
+
     /// Runs a write, and repeats it in the reserved space if the disk is full. That space lasts
     /// until the disk alarm rejects further data, and then for the deletions.
-    fn with_reserve(&mut self, mut write: impl FnMut(&mut WalWriter) -> Result<()>) -> Result<()> {
+    fn with_reserve<T>(&mut self, mut write: impl FnMut(&mut WalWriter) -> Result<T>) -> Result<T> {
         match write(self) {
             Err(error @ Error::DiskFull(_)) if self.directory.release_reserve() => {
                 log::warn!(target: "log", "{error}; using the reserved disk space");
@@ -357,13 +465,8 @@ impl WalWriter {
     fn timed_sync(&mut self) -> Result<()> {
         let (syncs, begun) = (self.log.syncs(), Instant::now());
         self.log.sync()?;
-        let took = begun.elapsed();
         if self.log.syncs() > syncs {
-            // The reader samples the value, so a notification would be wasted.
-            self.counts.sync_durations.send_if_modified(|durations| {
-                durations.record(took, 1);
-                false
-            });
+            self.record_sync(begun.elapsed());
         }
         Ok(())
     }
@@ -373,6 +476,10 @@ impl WalWriter {
     fn flush_and_read(&mut self) {
         let begun = Instant::now();
         self.flush();
+        if !self.in_flight.is_empty() {
+            // A write has failed, and the node is stopping.
+            return self.reads.clear();
+        }
         let until = Instant::now() + begun.elapsed().max(READ_FOR);
         while let Some(Read { bucket, partition, fetch }) = self.reads.pop_front() {
             let entries = match self.read(partition, fetch) {
@@ -501,9 +608,9 @@ impl Actor for WalWriter {
             log.sync();
         });
         ctx.run_later(COLLECT_EVERY, WalWriter::maintain);
-        run_when_drained(ctx, |log, _, task| {
+        run_when_drained(ctx, |log, ctx, task| {
             match log.reads.is_empty() {
-                true => log.flush(),
+                true => log.begin_flush(ctx),
                 false => log.flush_and_read(),
             }
             // The log has moved on to its spare segment.
@@ -542,6 +649,17 @@ impl Handler<Append> for WalWriter {
             }
             numbers.into_iter().for_each(|(id, number, sync)| waiting.add(id, number, sync));
         }
+    }
+}
+
+impl Handler<WriteEnded> for WalWriter {
+    type Result = ();
+
+    fn handle(&mut self, WriteEnded(nanos): WriteEnded, _: &mut Context<Self>) {
+        self.finish_writes(SegmentLog::finish_writes);
+        self.note_speed(nanos);
+        self.record_sync(Duration::from_nanos(nanos));
+        self.publish_stats();
     }
 }
 
@@ -894,7 +1012,15 @@ mod tests {
         let open = move || SegmentLog::open(NodeDisk, &path, options.clone()).expect("a log");
         let (log, _) = open();
         directory.mark_running("boot", Millis(1), []).expect("marked");
-        let log = WalWriter::new(log, directory, Arc::default(), STOP, Failpoint::default());
+        let log = WalWriter::new(
+            log,
+            directory,
+            Arc::default(),
+            Vec::new(),
+            || 0,
+            STOP,
+            Failpoint::default(),
+        );
         (log, move || open().1)
     }
 

@@ -13,11 +13,16 @@ use crate::metrics::LogCounts;
 use quorate_cluster::presence::PresenceEvent;
 use quorate_cluster::watchdog::{BusyCause, ThreadSample, Watchdog};
 use quorate_wire::Packet;
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
+
+/// The stalls of a running worker, in ms, during which health checks use the last sample. After that they get no
+/// reply, so that a liveness probe can end a worker that never returns.
+const COMPUTING_MS: Range<u64> = 200..30_000;
 
 /// A stall is logged when it has lasted this long, in ms.
 const STALL_LOGGED_MS: u64 = 5_000;
@@ -93,7 +98,9 @@ pub async fn run(
             if (STALL_LOGGED_MS..STALL_LOGGED_MS + period_ms).contains(&worker.stalled_ms) {
                 let cause = match sample {
                     ThreadSample::Blocked => "it is blocked",
-                    _ => "it is running a long command, see SLOWLOG afterwards",
+                    _ => {
+                        "it is replaying its log or running a long command, see SLOWLOG afterwards"
+                    }
                 };
                 let stalled_ms = worker.stalled_ms;
                 log::warn!(target: "node", "worker thread {number} has not responded for {stalled_ms} ms: {cause}");
@@ -113,6 +120,10 @@ pub async fn run(
             ));
         }
         router.is_disk_stalled.store(watchdog.is_disk_stalled(), Ordering::Relaxed);
+        let longest_ms = workers.iter().map(|worker| worker.stalled_ms).max().unwrap_or(0);
+        router
+            .is_computing
+            .store(!is_hung && COMPUTING_MS.contains(&longest_ms), Ordering::Relaxed);
         let stalled_ms = log.stalled_ms;
         if watchdog.is_disk_dead() {
             return stop(&format!(

@@ -21,9 +21,9 @@ const THREAD: usize = 5;
 const OTHER_THREADS: usize = 4;
 
 /// Descriptors reserved per node: listeners and their spares, the data directory lock, the active
-/// WAL segment (twice) and the next one, the snapshot being written, and directories being read or
+/// WAL segment (twice, and once for each write in flight) and the next one, the snapshot being written, and directories being read or
 /// synced.
-const NODE: usize = 20;
+const NODE: usize = 20 + crate::actors::wal_writer::WRITES_IN_FLIGHT_MAX;
 
 /// Descriptors reserved per peer, besides one data connection per worker: the control, snapshot
 /// and silent connections, their replacements during a reconnect, queued outgoing snapshots, and one

@@ -6,6 +6,7 @@ use super::{VERSION, descriptors, protection, supervisor};
 use crate::actors::node::{Auditor, Node, NodeEnv, NodeSecurity, ThreadLayout, start};
 use crate::actors::thread::{Executor, Thread};
 use crate::actors::users::UserStore;
+use crate::actors::wal_writer::WRITES_IN_FLIGHT_MAX;
 use crate::metrics::Usage;
 use actix::Addr;
 use actix_rt::{Arbiter, ArbiterHandle, System};
@@ -308,6 +309,31 @@ impl Executor for ArbiterThread {
     }
 }
 
+/// A thread for jobs that only block. It has no runtime, which would need five file descriptors.
+#[derive(Debug)]
+struct PlainThread(std::sync::mpsc::Sender<Box<dyn FnOnce() + Send>>);
+
+impl PlainThread {
+    fn spawn() -> Result<Thread> {
+        let (sender, jobs) = std::sync::mpsc::channel();
+        let thread = Thread::new(PlainThread(sender));
+        let started = std::thread::Builder::new().name("sync".into()).spawn(|| {
+            jobs.into_iter().for_each(|job| job());
+        });
+        started.map(|_| thread).map_err(|error| Error::Io("starting a thread".into(), error))
+    }
+}
+
+impl Executor for PlainThread {
+    fn execute(&self, job: Box<dyn FnOnce() + Send>) {
+        let _ = self.0.send(job);
+    }
+
+    fn cpu_ms(&self) -> Option<u64> {
+        None
+    }
+}
+
 /// Starts a node on its own threads.
 async fn launch(
     config: Arc<Config>,
@@ -325,7 +351,8 @@ async fn launch(
     let service = thread().await?;
     let (log, files, control) = (thread().await?, thread().await?, thread().await?);
     let archive = if config.archive.is_some() { Some(thread().await?) } else { None };
-    let on = ThreadLayout { workers, log, files, control, archive };
+    let syncers = (0..WRITES_IN_FLIGHT_MAX).map(|_| PlainThread::spawn()).collect::<Result<_>>()?;
+    let on = ThreadLayout { workers, log, syncers, files, control, archive };
     let env = NodeEnv {
         scratch_directory: Some,
         clock: clocks,

@@ -1,7 +1,7 @@
 //! Tests that a busy node keeps its leaderships, regardless of the code it is running, and that a
 //! hung node loses them.
 
-use crate::harness::{Cluster, StopOnDrop, TIMEOUT, dial, eventually, expect};
+use crate::harness::{Cluster, StopOnDrop, TIMEOUT, dial, eventually, expect, http};
 use std::io::Write;
 use std::net::TcpStream;
 use std::process::Command;
@@ -59,6 +59,20 @@ fn a_long_computation_on_any_worker_deposes_no_leader() {
         expect(&mut stream, "$4\r\nspin\r\n");
     }
     assert_eq!(terms(&cluster), before);
+}
+
+#[test]
+fn computing_node_stays_ready_until_it_loses_its_quorum() {
+    let mut cluster = start();
+    let port = cluster.ports(2).http;
+    let is_ready = || http(port, "/readyz").expect("a reply").0 == 200;
+    eventually("node 2 is ready", TIMEOUT, || is_ready().then_some(()));
+    let [mut stream, _] = connect_to_each_worker(&cluster, 2);
+    stream.write_all(b"ECHO loop\r\n").unwrap();
+    // The worker never reports again, so all but the first few replies come from the last sample.
+    assert!((0..100).all(|_| is_ready()));
+    [1, 3].into_iter().for_each(|id| cluster.kill(id));
+    eventually("node 2 reports its lost quorum", TIMEOUT, || (!is_ready()).then_some(()));
 }
 
 /// Sends `command` for keys led by node 2 through node 1, while both workers of node `busy` run the

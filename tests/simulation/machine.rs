@@ -62,6 +62,8 @@ pub enum Condition {
     Frozen,
     /// The worker threads are blocked, while the other threads run.
     HungWorkers,
+    /// One of the threads that overlap the log's syncs does not run.
+    HungSyncer,
     SlowDisk,
     HungDisk,
     FullDisk,
@@ -115,6 +117,8 @@ pub struct Machine {
     may_exit: Cell<bool>,
     /// The last time at which the node could not be expected to answer its clients.
     disturbed: Cell<Duration>,
+    /// The clock with which the node measures its writes and syncs, in ns. It advances at each reading.
+    stopwatch: Cell<u64>,
 }
 
 /// The state of a machine that a scenario controls. Its process starts only on request, and always
@@ -128,9 +132,8 @@ pub struct Script {
     /// The size of the disk in bytes, if the node can read it. [`Condition::FullDisk`] comes
     /// unannounced.
     pub disk_size: Cell<Option<u64>>,
-    /// The time that a write seems to take when the node measures it. No simulated time passes.
+    /// The time that a write or a sync seems to take when the node measures it. No simulated time passes.
     pub write_time: Cell<Duration>,
-    stopwatch: Cell<u64>,
 }
 
 /// A protocol step at which a node stops.
@@ -235,6 +238,7 @@ impl Machine {
             may_be_drained: Cell::new(false),
             may_be_removed: Cell::new(false),
             refusals: Cell::new(0),
+            stopwatch: Cell::new(0),
             release: Cell::new(release),
             running_release: Cell::new(release),
             may_exit: Cell::new(false),
@@ -380,9 +384,16 @@ impl Machine {
     }
 
     fn read_stopwatch(&self) -> u64 {
-        let Some(script) = &self.script else { return 0 };
-        script.stopwatch.update(|nanos| nanos + script.write_time.get().as_nanos() as u64);
-        script.stopwatch.get()
+        let step = match &self.script {
+            Some(script) => script.write_time.get(),
+            // Overlapping syncs, and now and then a slow entry.
+            None if !self.id.is_multiple_of(3) && self.timing.disk_ms > 0 => {
+                Duration::from_millis(if self.stopwatch.get().is_multiple_of(97) { 60 } else { 1 })
+            }
+            None => Duration::ZERO,
+        };
+        self.stopwatch.update(|nanos| nanos + step.as_nanos() as u64);
+        self.stopwatch.get()
     }
 
     fn disk_space(&self) -> Option<(u64, u64)> {
@@ -576,6 +587,7 @@ impl Machine {
         let layout = ThreadLayout {
             workers: (0..workers).map(|_| threads.spawn_worker()).collect(),
             log: threads.spawn(true),
+            syncers: threads.spawn_syncers(),
             files: threads.spawn(true),
             control: threads.spawn(false),
             archive: config.archive.is_some().then(|| threads.spawn(false)),

@@ -7,6 +7,7 @@
 use crate::machine::{Condition, Machine};
 use fastrand::Rng;
 use quorate::actors::thread::{Executor, Thread};
+use quorate::actors::wal_writer::WRITES_IN_FLIGHT_MAX;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -36,7 +37,8 @@ struct SimulatedThread {
     tasks: LocalSet,
     signal: Arc<Signal>,
     uses_disk: bool,
-    is_worker: bool,
+    /// The condition that stops this thread, but not all threads.
+    hangs_in: Option<Condition>,
     /// The time at which the thread may run, if it has been woken.
     due: Option<Instant>,
 }
@@ -86,7 +88,7 @@ impl Threads {
             tasks,
             signal: Arc::new(signal),
             uses_disk,
-            is_worker: false,
+            hangs_in: None,
             due: None,
         });
         Thread::new(JobQueue(sender))
@@ -95,8 +97,15 @@ impl Threads {
     /// Starts a worker thread.
     pub fn spawn_worker(&mut self) -> Thread {
         let thread = self.spawn(false);
-        self.threads.last_mut().unwrap().is_worker = true;
+        self.threads.last_mut().unwrap().hangs_in = Some(Condition::HungWorkers);
         thread
+    }
+
+    /// Starts the threads that overlap the log's syncs.
+    pub fn spawn_syncers(&mut self) -> Vec<Thread> {
+        let threads = (0..WRITES_IN_FLIGHT_MAX).map(|_| self.spawn(true)).collect();
+        self.threads.last_mut().unwrap().hangs_in = Some(Condition::HungSyncer);
+        threads
     }
 
     /// Runs the threads until the process has to exit.
@@ -120,7 +129,7 @@ impl Threads {
         let (mut chosen, mut candidates, mut earliest) = (None, 0, None::<Instant>);
         for (index, thread) in self.threads.iter_mut().enumerate() {
             let is_blocked = machine.is(Condition::Paused)
-                || thread.is_worker && machine.is(Condition::HungWorkers)
+                || thread.hangs_in.is_some_and(|condition| machine.is(condition))
                 || thread.uses_disk && machine.is(Condition::HungDisk);
             if is_blocked || !thread.signal.is_woken.load(Ordering::Relaxed) {
                 continue;

@@ -25,8 +25,9 @@ WRITES = [
 QUEUE_GOALS = {"throughput": at_least(0.65)}
 
 suite = Suite(rounds=3, seconds=2.0)
-suite.option("--round-trip", type=positive(int), default=1000, metavar="MICROSECONDS",
-             help="between the nodes in section delay")
+suite.option("--round-trip", type=int, default=1000, metavar="MICROSECONDS",
+             help="between the nodes in section cloud; 0 for none")
+suite.option("--sync", type=positive(int), default=2000, metavar="MICROSECONDS", help="of each sync in section cloud")
 
 
 def _start(bench):
@@ -144,12 +145,14 @@ def postgresql(bench):
             _compare_bullmq(bench, [bench.fleet.start(bench.ours, SYNCED), theirs])
 
 
-@suite.section(Versus.QUORATE)
-def delay(bench):
-    """SET and BullMQ with a delay between the nodes; baseline: no delay."""
-    servers = bench.pair(replace(SYNCED, round_trip_us=bench.options.round_trip), SYNCED)
-    for label, load, _ in WRITES[:2]:
+@suite.section(Versus.REDIS)
+def cloud(bench):
+    """Writes, transfers and BullMQ with simulated slow syncs, and a simulated delay between the nodes."""
+    servers = bench.pair(replace(SYNCED, round_trip_us=bench.options.round_trip, sync_us=bench.options.sync))
+    bench.fill(servers, KEYS)
+    for label, load, _ in [WRITES[0], ("SET", Load(clients=8, keys=KEYS), None), *WRITES[1:]]:
         bench.compare(f"{label} {load}", servers, load)
+    bench.compare("bank", servers, Load(workload="bank", extra=("--prefill",)))
     if queues.install(bench.report, "node", "npm"):
         _compare_bullmq(bench, servers)
 

@@ -455,6 +455,8 @@ SealedPartitionsKeepOutcomes,
     SlowLogsCauseSnapshots,
     /// A follower that has missed such a log gets the snapshot instead.
     SlowLogsAreWithheld,
+    /// The followers do not all apply a slow entry at the same time.
+    SlowEntriesAreAppliedInTurns,
     /// The WAL writer syncs the records of a durable class.
     LogIsSynced,
     /// The WAL writer acknowledges the records of a durable class only after their sync has
@@ -465,6 +467,8 @@ SealedPartitionsKeepOutcomes,
     /// Recovery rewrites the end of the log, which may exist only in the page cache after a failed
     /// sync.
     RecoveryRewritesUnsyncedData,
+    /// A write to the log is acknowledged only when all earlier writes that overlap it are synced too.
+    OverlappingWritesFinishInOrder,
     /// A new log segment is used only after its name is durable.
     SegmentNamesAreSynced,
     /// A snapshot replaces log entries only after its contents are durable.

@@ -62,7 +62,7 @@ pub enum HealthSummary {
     NoData,
     /// The node is drained, or being decommissioned.
     Drained,
-    /// The node is still copying its data.
+    /// The node is still copying its data, or replaying its log.
     CatchingUp,
     /// The node passes all checks, but cannot serve some partitions.
     Degraded,
@@ -119,7 +119,7 @@ pub const CHECKS: &[HealthCheck] = &[
     HealthCheck {
         name: "replicas",
         fails: |health| health.is_catching_up,
-        reason: "the node is still copying its data",
+        reason: "the node is still copying its data, or replaying its log",
         effect: (HealthSummary::CatchingUp, Fitness::Available),
     },
     HealthCheck {

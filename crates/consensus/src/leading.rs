@@ -7,6 +7,7 @@
 use crate::catch_up::Fetches;
 use crate::lease::Lease;
 use crate::log::{Log, entry_size};
+use crate::slow_entry::SlowEntry;
 use crate::spare::Speeds;
 use raft::Raft;
 
@@ -21,6 +22,7 @@ pub(crate) struct Leading {
     pub lease: Lease,
     pub speeds: Speeds,
     pub fetches: Fetches,
+    pub slow_entry: Option<SlowEntry>,
     /// Whether the next drive must send newly appended entries to the followers.
     pub has_unsent_entries: bool,
     /// Whether a transfer was attempted for the current disk stall. If it fails, the leader steps
@@ -36,6 +38,7 @@ impl Leading {
             lease,
             speeds: Speeds::default(),
             fetches: Fetches::default(),
+            slow_entry: None,
             has_unsent_entries: false,
             has_tried_transfer: false,
             commit_wait: (0, 0),

@@ -69,6 +69,7 @@
 //! | `leading` | The state that only a leader has |
 //! | `pending_writes`, `window` | Unsynced writes and flow control |
 //! | `spare` | The follower that a quorum does not need |
+//! | `slow_entry` | Keeping a quorum responsive while followers apply a slow entry |
 //! | `arena` | Shared allocations for small entries and messages |
 //! | `leadership`, `timers`, `lease` | Leadership, timers and leases |
 //! | `quiescence` | Stopping the timers of an idle group |
@@ -106,6 +107,7 @@ mod replay;
 mod role;
 mod rules;
 mod setup;
+mod slow_entry;
 mod spare;
 mod step;
 mod timers;

@@ -2,6 +2,7 @@
 
 use super::rules::{GroupRule, enabled};
 use super::{Group, MESSAGE_BYTES_MAX, MemberChange, Position, ReplicaId, members};
+use crate::leading::Leading;
 use bytes::Bytes;
 use protobuf::Message as _;
 use quorate_base::ids::NodeId;
@@ -46,7 +47,8 @@ impl Group {
         let (Some((&id, known)), None) = (replicas.next(), replicas.next()) else { return false };
         let keeps_up = raft.state == StateRole::Leader
             && known.state == ProgressState::Replicate
-            && known.matched + KEEPS_UP_ENTRIES >= committed;
+            && known.matched + KEEPS_UP_ENTRIES >= committed
+            && !self.leading.as_ref().is_some_and(Leading::holds_back_commit);
         let knows = known.committed_index >= committed;
         drop(replicas);
         if keeps_up && !knows {

@@ -123,7 +123,10 @@ impl Group {
         self.is_serving()
             && self.applied_index() == self.last_index()
             && self.writes.is_empty()
-            && self.leading.as_ref().is_some_and(|leading| leading.lease.is_idle())
+            && self
+                .leading
+                .as_ref()
+                .is_some_and(|own| own.lease.is_idle() && !own.holds_back_commit())
             && !self.is_transferring()
             && self.configurations.is_stable()
     }

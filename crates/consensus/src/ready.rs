@@ -291,6 +291,11 @@ impl Group {
                 }
                 _ => {}
             }
+            if self.leading.as_ref().is_some_and(|leading| leading.slow_entry.is_some())
+                && matches!(message.msg_type, MessageType::MsgAppend | MessageType::MsgHeartbeat)
+            {
+                self.hold_back_commit(&mut message);
+            }
             message.request_snapshot =
                 (wire::is_response(&message) && self.configurations.is_unknown()).into();
             let hands_over = message.msg_type == MessageType::MsgTimeoutNow;

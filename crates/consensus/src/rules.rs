@@ -41,6 +41,8 @@ pub enum GroupRule {
     /// A no-op change follows each change of voters, so that recovery treats the voter change as
     /// committed.
     NoopFollowsVoterChange,
+    /// A leader holds back no commit index from a follower that receives a membership change.
+    MemberChangesRevealCommits,
     /// A leader steps down if its disk stalls while the followers' disks make progress.
     StalledLeaderStepsDown,
     /// A heartbeat response from a congested follower triggers an append without entries.

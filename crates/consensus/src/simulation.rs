@@ -645,6 +645,7 @@ impl World {
             let node = self.nodes.get_mut(&number).unwrap();
             let clocks = node.clock.at(now);
             let Some(group) = node.group.as_mut() else { continue };
+            group.expect_apply_time(if self.rng.per_mille(20) { 100 } else { 0 });
             if self.rng.per_mille(800)
                 && let Some(position) = group.propose(data)
             {

@@ -3,6 +3,7 @@
 
 mod moves;
 mod rivals;
+mod slow_entry;
 mod spare;
 
 use super::rules::broken;

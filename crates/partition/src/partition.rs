@@ -54,6 +54,8 @@ pub struct Partition<M> {
     /// Whether any client subscribes to keyspace events.
     events_enabled: bool,
     pub(crate) operations: u64,
+    /// The replica's [`LocalReplica::replay_ns`] at the last report of progress, while it catches up after a start.
+    replay_reported_ns: Option<u64>,
 }
 
 impl<M: StateMachine> Partition<M> {
@@ -98,6 +100,7 @@ impl<M: StateMachine> Partition<M> {
             tombstones: Sweep::default(),
             events_enabled: false,
             operations: 0,
+            replay_reported_ns: None,
         }
     }
 

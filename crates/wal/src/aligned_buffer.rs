@@ -68,7 +68,19 @@ impl AlignedBuffer {
         self.end = self.bytes.len();
         let length = (self.end + zeros - self.start).next_multiple_of(BLOCK);
         self.bytes.resize(self.start + length, 0);
+        self.blocks()
+    }
+
+    /// Returns the result of the last [`AlignedBuffer::end`].
+    pub(super) fn blocks(&self) -> &[u8] {
         &self.bytes[self.start..]
+    }
+
+    /// Returns a buffer that holds a copy of whole blocks.
+    pub(super) fn copy_of(blocks: &[u8]) -> AlignedBuffer {
+        let mut copy = AlignedBuffer::default();
+        copy.begin(0, blocks.len()).extend_from_slice(blocks);
+        copy
     }
 }
 

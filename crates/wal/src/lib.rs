@@ -41,6 +41,7 @@
 //! | Modules | Purpose |
 //! | --- | --- |
 //! | `log`, `index` | Appending, reading and garbage collection |
+//! | `overlap` | Several writes in flight |
 //! | `record`, `segment`, `aligned_buffer` | The on-disk format and block alignment |
 //! | `recovery`, `synced` | Replay and corruption detection |
 //! | `snapshot` | Snapshot files |
@@ -61,6 +62,7 @@ pub mod faulty;
 mod index;
 pub mod log;
 pub mod options;
+mod overlap;
 pub mod private;
 mod record;
 mod recovery;
@@ -75,6 +77,7 @@ pub use crate::options::Options;
 pub use directory::{Directory, Identity, Inspection};
 pub use disk::{Disk, NodeDisk, ReadOnlyDisk, RealDisk};
 pub use log::SegmentLog;
+pub use overlap::PendingWrite;
 pub use record::Records;
 pub use recovery::{GroupLog, Recovered, Torn};
 pub use snapshot::{

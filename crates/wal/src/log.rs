@@ -10,6 +10,7 @@
 //! - **Direct I/O.** If every batch is synced, it is written in whole blocks with `O_DIRECT` (see
 //!   `aligned_buffer`), so a sync only flushes the disk's cache. The page cache would help little,
 //!   because the log is rarely read back.
+//! - **Overlap.** On a slow disk, several batches are in flight at once (see `overlap`).
 //! - **Space first.** Space is allocated before a batch is written, so [`Error::DiskFull`] never
 //!   leaves a partial batch.
 //!
@@ -32,6 +33,7 @@ use super::aligned_buffer::AlignedBuffer;
 use super::directory::Identity;
 use super::disk::{BLOCK, Disk, File, NodeDisk, failed, write_failed};
 use super::index::{Index, RecordLocation};
+use super::overlap::{LayoutRule, PendingWrite};
 use super::record::{self, Kind, RECORD_HEADER, Records};
 use super::recovery::{self, Load, Recovered, Segment, read_record};
 use super::segment::{
@@ -43,9 +45,10 @@ use bytes::Bytes;
 use quorate_base::error::{Error, Result};
 use quorate_base::ids::PartitionId;
 use quorate_base::rules::{Rule, enabled};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::{Arc, OnceLock};
 
 /// A log's disk usage and activity counters.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -118,6 +121,10 @@ pub struct SegmentLog<D: Disk = NodeDisk> {
     direct: Option<D::File>,
     /// The buffer for the batch being written.
     frame: AlignedBuffer,
+    /// The overlapping writes that are not known to be synced, oldest first.
+    in_flight: VecDeque<Arc<PendingWrite<D::File>>>,
+    /// Further handles to the current segment, which no write in flight uses.
+    idle_files: Vec<Arc<D::File>>,
     /// The error that disabled the log, if any.
     broken: Option<String>,
     usage: Usage,
@@ -199,6 +206,8 @@ impl<D: Disk> SegmentLog<D> {
             has_spare: false,
             direct: None,
             frame: AlignedBuffer::default(),
+            in_flight: VecDeque::new(),
+            idle_files: Vec::new(),
             broken: None,
             usage: Usage::default(),
         };
@@ -235,7 +244,7 @@ impl<D: Disk> SegmentLog<D> {
     /// to their number. A repeated batch could append an entry that its own later record has
     /// covered.
     pub fn write_rest(&mut self, records: &Records, written: &mut usize) -> Result<()> {
-        self.usable()?;
+        self.await_writes()?;
         for (body, count) in records.chunks(BATCH_BYTES_TARGET).skip(*written) {
             self.append(body, count)?;
             *written += 1;
@@ -243,9 +252,91 @@ impl<D: Disk> SegmentLog<D> {
         Ok(())
     }
 
+    /// Gives the records a place in the log, and returns their write for another thread to
+    /// [run](PendingWrite::run). They are durable once [`SegmentLog::finish_writes`] has removed it.
+    ///
+    /// Returns `None` if the records would be a segment's first batch, or need several batches. The caller
+    /// must then use [`SegmentLog::write`].
+    ///
+    /// # Errors
+    /// [`Error::DiskFull`] if the log is unchanged.
+    pub fn begin_write(&mut self, records: &Records) -> Result<Option<Arc<PendingWrite<D::File>>>> {
+        self.usable()?;
+        let end = self.segments[&self.current].end;
+        let has_gap = !self.in_flight.is_empty() && enabled(LayoutRule::WritesInFlightShareNoBlock);
+        let offset = if has_gap { segment::next_free_block(end) } else { end };
+        let limit = self.options.segment_bytes.min(offset + BATCH_BYTES_TARGET as u64);
+        // The first batch also shows whether the segment accepts direct I/O.
+        if end == FIRST_BATCH || offset + (BATCH_HEADER + records.bytes()) as u64 > limit {
+            return Ok(None);
+        }
+        let file = match self.idle_files.pop() {
+            Some(file) => file,
+            None => {
+                let direct =
+                    self.direct.as_ref().and_then(|_| self.disk.open_direct(&self.current_path()));
+                // An ordinary write needs no further descriptor.
+                let Some(file) = direct.or_else(|| self.open_segment(self.current).ok()) else {
+                    return Ok(None);
+                };
+                Arc::new(file)
+            }
+        };
+        self.place(records.as_bytes(), records.len() as u32, offset)?;
+        let write = Arc::new(PendingWrite {
+            file,
+            blocks: AlignedBuffer::copy_of(self.frame.end(END)),
+            offset: offset - offset % BLOCK as u64,
+            end: self.segments[&self.current].end,
+            outcome: OnceLock::new(),
+        });
+        self.in_flight.push_back(write.clone());
+        Ok(Some(write))
+    }
+
+    /// Removes the writes from [`SegmentLog::begin_write`] that are synced, up to the first that is not.
+    /// A failure of any write in flight fails all of them.
+    pub fn finish_writes(&mut self) -> Result<()> {
+        self.usable()?;
+        let mut synced = 0;
+        for (index, write) in self.in_flight.iter().enumerate() {
+            match write.outcome.get() {
+                Some(Err(error)) => {
+                    let cause = io::Error::other(error.to_string());
+                    let error = failed("write and sync", &self.current_path())(cause);
+                    return self.disable_on_error(Err(error));
+                }
+                Some(Ok(()))
+                    if index == synced || !enabled(Rule::OverlappingWritesFinishInOrder) =>
+                {
+                    synced = index + 1
+                }
+                _ => {}
+            }
+        }
+        if let Some(last) = synced.checked_sub(1) {
+            self.note_synced(self.in_flight[last].end)?;
+        }
+        self.usage.syncs += synced as u64;
+        self.idle_files.extend(self.in_flight.drain(..synced).map(|write| write.file.clone()));
+        Ok(())
+    }
+
+    /// Waits until no write is in flight. Runs those that no thread has started.
+    pub fn await_writes(&mut self) -> Result<()> {
+        self.usable()?;
+        self.in_flight.iter().for_each(|write| write.run());
+        self.finish_writes()
+    }
+
+    /// Returns the number of writes from [`SegmentLog::begin_write`] that are not known to be synced.
+    pub fn writes_in_flight(&self) -> usize {
+        self.in_flight.len()
+    }
+
     /// Makes all previous writes durable.
     pub fn sync(&mut self) -> Result<()> {
-        self.usable()?;
+        self.await_writes()?;
         let segment = &self.segments[&self.current];
         if self.synced == segment.end {
             return Ok(());
@@ -257,6 +348,10 @@ impl<D: Disk> SegmentLog<D> {
         if enabled(Rule::SyncErrorsStopTheLog) {
             self.disable_on_error(outcome)?;
         }
+        self.note_synced(end)
+    }
+
+    fn note_synced(&mut self, end: u64) -> Result<()> {
         self.synced = end;
         let noted = self.sync_marker.as_ref().map(|file| {
             let to = SyncedTo { segment: self.current, end };
@@ -343,7 +438,7 @@ impl<D: Disk> SegmentLog<D> {
     /// If the log is too long, larger amounts are copied unless a snapshot is cheaper. Because
     /// writes wait for this call, it drops at most one segment and copies about a sixteenth of one.
     pub fn collect(&mut self) -> Result<Collected> {
-        self.usable()?;
+        self.await_writes()?;
         let mut collected = Collected::default();
         let Some((&number, oldest)) = self.segments.first_key_value() else { return Ok(collected) };
         let is_current = number == self.current;
@@ -419,7 +514,7 @@ impl<D: Disk> SegmentLog<D> {
 
     /// Reads a group's entries in `low..high` for a lagging follower, stopping at the end of the
     /// log or after the entry that reaches `bytes_max`. The result is empty if `low` was dropped or
-    /// is not yet written.
+    /// is not yet written. No write may be in flight.
     ///
     /// # Errors
     /// [`Error::Corrupt`] if an entry's checksum does not match.
@@ -430,6 +525,7 @@ impl<D: Disk> SegmentLog<D> {
         high: u64,
         bytes_max: usize,
     ) -> Result<Vec<(u64, Bytes)>> {
+        assert!(self.in_flight.is_empty(), "the index lists records that are not written yet");
         let mut entries = Vec::new();
         let mut bytes = 0;
         let Some(log) = self.index.group(group) else { return Ok(entries) };
@@ -496,12 +592,24 @@ impl<D: Disk> SegmentLog<D> {
             self.sync()?;
             self.start_segment(end)?;
         }
-        self.ensure_space(bytes + END as u64)?;
-
         let offset = self.segments[&self.current].end;
+        self.place(body, count, offset)?;
+        let outcome = self.write_frame(offset - offset % BLOCK as u64);
+        let outcome = outcome.map_err(|error| write_failed(&self.current_path(), bytes)(error));
+        self.disable_on_error(outcome)?;
+        self.frame.shrink();
+        Ok(())
+    }
+
+    /// Encodes a batch for `offset` in the current segment into the write buffer, and adds it to the index.
+    fn place(&mut self, body: &[u8], count: u32, offset: u64) -> Result<()> {
+        let bytes = (BATCH_HEADER + body.len()) as u64;
+        let gap = offset - self.segments[&self.current].end;
+        self.ensure_space(gap + bytes + END as u64)?;
         let batch = Batch {
             segment: self.current,
             offset,
+            gap: gap as u32,
             count,
             synced: self.synced,
             oldest: self.oldest,
@@ -518,11 +626,7 @@ impl<D: Disk> SegmentLog<D> {
             let offset = offset as u32 + (BATCH_HEADER + record.at) as u32;
             self.index.admit(&record, RecordLocation::of(&record, self.current, offset));
         }
-        let outcome = self.write_frame(offset - offset % BLOCK as u64);
-        let outcome = outcome.map_err(|error| write_failed(&self.current_path(), bytes)(error));
-        self.disable_on_error(outcome)?;
-        self.frame.shrink();
-        self.current_mut().end += bytes;
+        self.current_mut().end = offset + bytes;
         self.usage.batches += 1;
         self.usage.appended += bytes;
         Ok(())
@@ -619,6 +723,7 @@ impl<D: Disk> SegmentLog<D> {
         self.segments.insert(number, Segment { file: Some(file), end: FIRST_BATCH, length: to });
         self.current = number;
         self.has_spare = false;
+        self.idle_files.clear();
         self.synced = FIRST_BATCH;
         Ok(())
     }

@@ -159,9 +159,9 @@ pub(super) fn read<D: Disk>(
         let bytes = file.read_range(0, segment.end).map_err(failed("read", &path))?;
         let mut at = FIRST_BATCH;
         let mut proven_synced = FIRST_BATCH;
-        while let Some(batch) = Batch::decode(&bytes, number, at) {
+        while let Some(batch) = Batch::after(&bytes, number, at) {
             apply(&batch, &path, &mut reading.index)?;
-            at += batch.bytes();
+            at = batch.offset + batch.bytes();
             proven_synced = proven_synced.max(batch.synced);
             oldest = oldest.max(batch.oldest);
             reading.recovered.records += u64::from(batch.count);

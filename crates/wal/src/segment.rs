@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! 0     header: magic, crc, format, number, end of the previous segment, node, cluster
-//! 4096  batch: magic | crc | count | length | offset | segment | synced | oldest | records
+//! 4096  batch: magic | crc | count | length | offset | gap | segment | synced | oldest | records
 //!       batch ...
 //!       zeros: the current end
 //! ```
@@ -11,12 +11,17 @@
 //! its contents, segment number and offset, so stale data in a recycled file never passes as a
 //! valid batch.
 //!
+//! A batch follows its predecessor directly, or after a `gap` up to the [next free block](next_free_block).
+//!
 //! The `synced` field records how far the segment was synced when the batch was written. `recovery`
 //! uses it to distinguish corruption from an unfinished write. `oldest` is the number of the oldest
 //! segment that is still needed.
 
+use super::disk::BLOCK;
+use super::overlap::LayoutRule;
 use super::record::array;
 use quorate_base::ids::NodeId;
+use quorate_base::rules::enabled;
 use std::path::{Path, PathBuf};
 
 /// The offset of a segment's first batch. The header has its own block, which later writes never
@@ -119,6 +124,8 @@ pub(super) struct Batch<'a> {
     pub(super) segment: u32,
     /// The batch's offset in its segment.
     pub(super) offset: u64,
+    /// The number of bytes between the previous batch and this one.
+    pub(super) gap: u32,
     /// The number of records.
     pub(super) count: u32,
     /// The offset up to which the segment was synced when the batch was written. Recovery uses it
@@ -146,7 +153,8 @@ impl<'a> Batch<'a> {
         frame.extend_from_slice(&[0; 4]);
         frame.extend_from_slice(&self.count.to_le_bytes());
         frame.extend_from_slice(&(self.body.len() as u32).to_le_bytes());
-        frame.extend_from_slice(&self.offset.to_le_bytes());
+        frame.extend_from_slice(&(self.offset as u32).to_le_bytes());
+        frame.extend_from_slice(&self.gap.to_le_bytes());
         frame.extend_from_slice(&u64::from(self.segment).to_le_bytes());
         frame.extend_from_slice(&self.synced.to_le_bytes());
         frame.extend_from_slice(&u64::from(self.oldest).to_le_bytes());
@@ -159,7 +167,9 @@ impl<'a> Batch<'a> {
     /// has a valid checksum and was written for this segment and offset.
     pub(super) fn decode(bytes: &'a [u8], segment: u32, offset: u64) -> Option<Batch<'a>> {
         let bytes = bytes.get(usize::try_from(offset).ok()?..)?;
-        if !has_batch_header(bytes, segment) || u64::from_le_bytes(array(bytes, 16)) != offset {
+        if !has_batch_header(bytes, segment)
+            || u64::from(u32::from_le_bytes(array(bytes, 16))) != offset
+        {
             return None;
         }
         let end = BATCH_HEADER + claimed_length(bytes);
@@ -168,12 +178,29 @@ impl<'a> Batch<'a> {
         (crc32fast::hash(&batch[8..]) == crc).then_some(Batch {
             segment,
             offset,
+            gap: u32::from_le_bytes(array(batch, 20)),
             count: u32::from_le_bytes(array(batch, 8)),
             synced: u64::from_le_bytes(array(batch, 32)),
             oldest: u32::try_from(u64::from_le_bytes(array(batch, 40))).ok()?,
             body: &batch[BATCH_HEADER..],
         })
     }
+
+    /// Decodes the successor of the batch that ends at `end`.
+    ///
+    /// The batch in the next free block need not be that successor: a small batch before it may have been lost.
+    pub(super) fn after(bytes: &'a [u8], segment: u32, end: u64) -> Option<Batch<'a>> {
+        Batch::decode(bytes, segment, end).or_else(|| {
+            Batch::decode(bytes, segment, next_free_block(end)).filter(|batch| {
+                end + u64::from(batch.gap) == batch.offset || !enabled(LayoutRule::GapsAreChecked)
+            })
+        })
+    }
+}
+
+/// Returns the offset of the first block that the write of a batch ending at `end` does not touch.
+pub(super) fn next_free_block(end: u64) -> u64 {
+    (end + END as u64).next_multiple_of(BLOCK as u64)
 }
 
 /// Scans a segment's bytes for valid batches at any offset from `from` onwards. Recovery uses this

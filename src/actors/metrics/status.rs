@@ -36,23 +36,39 @@ impl Metrics {
             (self.env.clock)().mono,
         );
         self.history = history;
+        self.last_health = Some(self.health(details, readiness));
     }
 
     pub(super) fn health(&self, details: &NodeDetails, readiness: &Readiness) -> NodeHealth {
         let (view, now) = (self.view(details), (self.env.clock)());
         let mut unavailable = view.unavailable();
         unavailable.retain(|one| !view.is_served(PartitionId(one.partition)));
-        let second = (now.wall.0 / 1000) as i64;
-        NodeHealth {
+        self.with_own_checks(NodeHealth {
             waiting_for: waiting_for(readiness),
-            is_stopping: self.is_stopping,
-            is_drained: self.map.members.get(&self.own.id).is_some_and(Member::is_drained),
             lacks_quorum: self.history.lacks_quorum(now.mono),
             is_catching_up: self.history.is_catching_up(&view, now.mono),
+            unavailable,
+            ..NodeHealth::default()
+        })
+    }
+
+    /// Returns the health without asking the workers, or `None` before their first report.
+    pub(super) fn health_while_computing(&self) -> Option<NodeHealth> {
+        let mut health = self.with_own_checks(self.last_health.clone()?);
+        health.lacks_quorum |= self.router.is_cut_off.load(Ordering::Relaxed);
+        Some(health)
+    }
+
+    /// Updates the checks that need no report from a worker.
+    fn with_own_checks(&self, health: NodeHealth) -> NodeHealth {
+        let second = ((self.env.clock)().wall.0 / 1000) as i64;
+        NodeHealth {
+            is_stopping: self.is_stopping,
+            is_drained: self.map.members.get(&self.own.id).is_some_and(Member::is_drained),
             is_disk_stalled: self.router.is_disk_stalled.load(Ordering::Relaxed),
             has_expired_certificate: self.certificate_expiry().is_some_and(|last| last < second),
             lacks_data: !self.router.role().serves_reads(),
-            unavailable,
+            ..health
         }
     }
 

@@ -628,10 +628,12 @@ impl StartupContext {
         counts: Arc<LogCounts>,
     ) -> (Addr<WalWriter>, Addr<SnapshotStore>) {
         let RecoveredState { directory, log, snapshots, .. } = recovered;
-        let (NodeEnv { stop, failpoint, .. }, hasher) = (self.env, self.setup.hasher);
-        let ThreadLayout { log: log_thread, files, .. } = &self.layout;
+        let (NodeEnv { stop, failpoint, stopwatch, .. }, hasher) = (self.env, self.setup.hasher);
+        let ThreadLayout { log: log_thread, files, syncers, .. } = self.layout.clone();
         (
-            log_thread.start(move || WalWriter::new(log, directory, counts, stop, failpoint)),
+            log_thread.start(move || {
+                WalWriter::new(log, directory, counts, syncers, stopwatch, stop, failpoint)
+            }),
             files.start(move || SnapshotStore::new(snapshots, hasher, stop, failpoint)),
         )
     }

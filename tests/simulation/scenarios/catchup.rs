@@ -266,8 +266,6 @@ fn large_replica_is_freed_before_its_snapshot_is_loaded() {
 /// Runs a write that logs 100 bytes, but seems to take 500 ms, once for each 500 ms of `time`.
 pub(super) fn write_slowly(cluster: &Cluster, time: std::time::Duration) {
     cluster.call(1, "SADD {a}source member");
-    // A new replica gets its stopwatch at the next tick.
-    cluster.advance(ms(200));
     cluster.set_write_time(ms(500));
     for _ in 0..time.as_millis() / 500 {
         assert_eq!(cluster.call(1, "SUNIONSTORE {a}copy {a}source"), "1");
@@ -306,4 +304,39 @@ fn follower_that_has_missed_a_slow_log_gets_a_snapshot_instead() {
             assert_eq!(count_logged(cluster, 3, "installed snapshot"), installed);
         }
     });
+}
+
+/// Code takes no simulated time, so a pause stands for node 3's work on the slow entry.
+#[test]
+fn one_follower_keeps_the_quorum_while_the_other_applies_a_slow_entry() {
+    Setup::new().with("partitions: 1").detects(Rule::SlowEntriesAreAppliedInTurns).run(|cluster| {
+        let applied = |id| cluster.replicas(id)[0]["applied"].as_u64().unwrap();
+        cluster.call(1, "SADD source member");
+        cluster.advance(ms(300));
+        let before = applied(2);
+        cluster.pause(3);
+        cluster.set_write_time(ms(500));
+        assert_eq!(cluster.call(1, "SUNIONSTORE copy source"), "1");
+        cluster.set_write_time(ms(0));
+        assert_eq!(cluster.call(1, "INCR counter"), "1");
+        cluster.advance(ms(300));
+        assert_eq!(applied(2), before);
+        cluster.resume(3);
+        cluster.wait_for("both followers apply the entries", ms(600), || {
+            (applied(2).min(applied(3)) >= before + 2).then_some(())
+        });
+    });
+}
+
+#[test]
+fn restarted_node_reports_the_progress_of_a_slow_replay() {
+    for (nodes, id) in [(3, 3), (1, 1)] {
+        Setup::new().nodes(nodes).with("partitions: 1").run(|cluster| {
+            write_slowly(cluster, seconds(3));
+            cluster.kill(id);
+            cluster.set_write_time(ms(500));
+            cluster.start(id);
+            cluster.wait_for_log(id, &["replaying partition 0, at entry"]);
+        });
+    }
 }

@@ -1,6 +1,6 @@
 //! What a node must have on its disk before it relies on it.
 
-use crate::scripted::{Cluster, Rule, Setup, TIMEOUT, ms, seconds};
+use crate::scripted::{Cluster, Condition, Rule, Setup, TIMEOUT, ms, seconds};
 
 /// The number of power losses in a scenario. Each one spares an unsynced change half of the time.
 const POWER_LOSSES: u32 = 12;
@@ -143,5 +143,33 @@ fn stream_with_a_full_counter_can_be_restored_and_recovered() {
         write_until_snapshot(cluster, "{stream}:filler");
         cycle_power(cluster);
         assert_eq!(cluster.call(1, "XINFO STREAM stream"), info);
+    });
+}
+
+/// Every fourth write hangs, and the later ones are synced behind that hole.
+#[test]
+fn overlapping_writes_are_acknowledged_only_if_they_survive_a_power_loss() {
+    single_node().detects(Rule::OverlappingWritesFinishInOrder).run(|cluster| {
+        cluster.set_write_time(ms(2));
+        let mut delayed = 0;
+        for round in 0..3 {
+            // These syncs seem slow, so the next ones overlap.
+            (0..20).for_each(|_| drop(cluster.call(1, "INCR filler")));
+            cluster.impose(1, Condition::HungSyncer);
+            let keys = Vec::from_iter((0..6).map(|number| format!("key:{round}:{number}")));
+            let acknowledged = Vec::from_iter(keys.iter().filter(|key| {
+                let mut client = cluster.connect(1);
+                client.send(&format!("SET {key} 1"));
+                client.reply_within(ms(20)).is_some()
+            }));
+            cluster.cut_power(&[1]);
+            cluster.lift(1, Condition::HungSyncer);
+            cluster.start(1);
+            delayed += keys.len() - acknowledged.len();
+            for key in acknowledged {
+                assert_eq!(cluster.call(1, &format!("EXISTS {key}")), "1");
+            }
+        }
+        assert!(delayed > 0, "the writes have not overlapped");
     });
 }

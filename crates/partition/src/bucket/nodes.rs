@@ -18,7 +18,7 @@ impl<M: StateMachine> Bucket<M> {
         let since = assignment.and_then(|one| one.since(partition.node())).unwrap_or(0);
         self.eventual.begin(&mut partition, self.incarnation, since);
         partition.local.set_kind(self.partitions.is_leader_only(id));
-        partition.set_events_enabled(self.maintenance.events_enabled);
+        self.maintenance.configure(&mut partition);
         self.participation.add(&partition);
         self.tails.admit(&mut partition);
         partition.local.keeps_expired = !self.pauses.is_empty();

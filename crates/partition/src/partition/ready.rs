@@ -26,6 +26,9 @@ use quorate_txn::protocol::Decide;
 /// The log is synced every second.
 const UNSYNCED_MS: u64 = 5_000;
 
+/// The time of applied writes, in ns, between two log lines about the progress of a replay.
+const REPLAY_REPORT_NS: u64 = 1_000_000_000;
+
 /// The output of one ready cycle of a replicated partition.
 #[derive(Debug, Default)]
 pub(crate) struct ReadyOutput {
@@ -75,6 +78,10 @@ impl<M: StateMachine> Partition<M> {
             false => self.local.replica.last_timestamp(),
         };
         let pipeline = self.local.kind.logged();
+        let took_ms = self.local.replica.tables_mut().timer.take_heavy_ms();
+        if enabled(Rule::SlowEntriesAreAppliedInTurns) {
+            pipeline.group_mut().expect_apply_time(took_ms);
+        }
         let unproposed = pipeline.propose_entry(self.local.replica.tables_mut(), timestamp);
         if !unproposed.is_empty() {
             self.reject_unproposed(unproposed, now, effects, turn);
@@ -164,9 +171,17 @@ impl<M: StateMachine> Partition<M> {
         turn.persists.append(&mut output.persist);
         turn.fetches.append(&mut output.fetches);
         let committed = std::mem::take(&mut output.committed);
+        let mut reported_ns = self.replay_reported_ns.unwrap_or(self.local.replay_ns);
         for entry in &committed {
             self.commit(entry, now, effects, turn)?;
+            if self.local.replay_ns - reported_ns >= REPLAY_REPORT_NS {
+                reported_ns = self.local.replay_ns;
+                self.report_replay(entry.index);
+            }
         }
+        // A replica that catches up gets its log in many cycles.
+        self.replay_reported_ns =
+            self.local.kind.logged().group().is_behind().then_some(reported_ns);
         self.local.applied(&committed, now.mono);
         output.committed = committed;
         output.clear();
@@ -178,6 +193,17 @@ impl<M: StateMachine> Partition<M> {
         }
         self.local.kind.logged().end_cycle(now.mono, &mut turn.outcomes);
         Ok(())
+    }
+
+    /// Logs the progress of a slow replay, unless the entry at `index` has ended it.
+    #[cold]
+    fn report_replay(&mut self, index: u64) {
+        let (id, is_led_here) = (self.local.id, self.is_led_here());
+        let group = self.local.kind.logged().group();
+        let last = group.commit_index();
+        if !is_led_here && (index < last || group.is_behind()) {
+            log::info!(target: "log", "replaying partition {id}, at entry {index} of {last}");
+        }
     }
 
     /// Applies a committed entry to the replica. `own` is the proposal, if this node made it and

@@ -2,7 +2,8 @@
 //!
 //! A restart repeats the logged writes, and their size says little about that work: a `SUNIONSTORE` of 60
 //! bytes can run for seconds. The partition therefore measures its writes, and takes a snapshot before
-//! their replay would be slow. The times affect nothing else, so the replicas stay equal.
+//! their replay would be slow. The times also delay when followers apply a slow entry. They affect no value,
+//! so the replicas stay equal.
 //!
 //! Reading a clock twice would slow a `SET` by a fifth. Writes that are known to be light are therefore
 //! sampled, and each sample stands for [`SAMPLE_EVERY`] of them.
@@ -21,6 +22,8 @@ pub struct WriteTimer {
     pub stopwatch: Option<Stopwatch>,
     light_writes: u64,
     nanos: u64,
+    /// The time of the writes that were measured exactly. A sample could be a chance delay.
+    heavy_nanos: u64,
 }
 
 /// A measurement in progress.
@@ -48,6 +51,15 @@ impl WriteTimer {
     pub fn stop(&mut self, lap: Lap) {
         let elapsed = self.stopwatch.map_or(0, |now| now().saturating_sub(lap.started));
         self.nanos = self.nanos.saturating_add(elapsed.saturating_mul(lap.weight));
+        if lap.weight == 1 {
+            self.heavy_nanos = self.heavy_nanos.saturating_add(elapsed);
+        }
+    }
+
+    /// Returns the milliseconds of the heavy writes since the last call.
+    #[inline]
+    pub fn take_heavy_ms(&mut self) -> u64 {
+        std::mem::take(&mut self.heavy_nanos) / 1_000_000
     }
 
     /// Returns the nanoseconds of the writes since the last call.

@@ -2,14 +2,18 @@
 //! recovered state with a model.
 
 use super::*;
-use crate::faulty::FaultyDisk;
+use crate::faulty::{FaultyDisk, FaultyFile};
 use crate::log::{SegmentLog, remove_dropped};
 use crate::options::Options;
+use crate::overlap::{LayoutRule, PendingWrite};
 use crate::record::{Kind, Record, Records};
 use crate::segment::END;
 use crate::tests::with_entries;
 use quorate_base::ids::NodeId;
+use quorate_base::rules::broken;
 use quorate_testkit::rng::SeededRng;
+use std::panic::catch_unwind;
+use std::sync::Arc;
 
 type Groups = BTreeMap<PartitionId, GroupLog>;
 type Log = SegmentLog<FaultyDisk>;
@@ -326,13 +330,16 @@ struct CrashTest {
     states: Vec<Groups>,
     /// The number of batches since the last restart that are synced and must survive.
     synced_batches: usize,
+    /// Whether writes may overlap, and those that no thread has run yet.
+    overlaps: bool,
+    unstarted: Vec<Arc<PendingWrite<FaultyFile>>>,
     cuts: usize,
     dropped: usize,
     torn: usize,
 }
 
 impl CrashTest {
-    fn new(seed: u64) -> CrashTest {
+    fn new(seed: u64, overlaps: bool) -> CrashTest {
         let disk = FaultyDisk::new(seed);
         let (log, _) = open_with_marker(&disk, 0).expect("a log");
         let newest = log.newest();
@@ -346,6 +353,8 @@ impl CrashTest {
             newest,
             states,
             synced_batches,
+            overlaps,
+            unstarted: Vec::new(),
             cuts: 0,
             dropped: 0,
             torn: 0,
@@ -384,10 +393,11 @@ impl CrashTest {
             _ => {}
         }
         let outcome = match self.rng.below(10) {
+            _ if !self.unstarted.is_empty() && self.rng.one_in(3) => self.run_any_write(),
             0..6 => self.write(),
             6..8 => self.sync(),
             8 => self.collect(),
-            _ => return self.check_reading(),
+            _ => self.log.await_writes().map(|()| self.check_reading()),
         };
         if outcome.is_err() || self.rng.one_in(60) {
             self.crash();
@@ -406,8 +416,23 @@ impl CrashTest {
             records.append(&one);
         }
         self.states.push(groups);
-        self.log.write(&records)?;
+        let overlaps = self.overlaps && !self.rng.one_in(8);
+        match if overlaps { self.log.begin_write(&records)? } else { None } {
+            Some(write) => self.unstarted.push(write),
+            None => self.log.write(&records)?,
+        }
         self.newest = self.log.newest();
+        Ok(())
+    }
+
+    /// Runs one overlapping write, so that they complete in any order.
+    fn run_any_write(&mut self) -> Result<()> {
+        self.unstarted.swap_remove(self.rng.below(self.unstarted.len())).run();
+        let before = self.log.writes_in_flight();
+        self.log.finish_writes()?;
+        if self.log.writes_in_flight() < before {
+            self.synced_batches = self.states.len() - 1 - self.log.writes_in_flight();
+        }
         Ok(())
     }
 
@@ -447,6 +472,7 @@ impl CrashTest {
     /// recovery.
     fn crash(&mut self) {
         let power = self.rng.below(3) > 0;
+        self.unstarted.clear();
         loop {
             self.cuts += 1;
             if power {
@@ -494,11 +520,10 @@ impl CrashTest {
     }
 }
 
-#[test]
-fn synced_records_survive_random_crashes() {
+fn crash_at_random(overlaps: bool) {
     let (mut cuts, mut dropped, mut torn) = (0, 0, 0);
     for seed in 0..400 {
-        let mut history = CrashTest::new(seed);
+        let mut history = CrashTest::new(seed, overlaps);
         for _ in 0..200 {
             history.step();
         }
@@ -509,4 +534,37 @@ fn synced_records_survive_random_crashes() {
     }
     // Require enough crashes, dropped segments and torn tails for the test to be meaningful.
     assert!(cuts > 2_000 && dropped > 1_000 && torn > 200, "{cuts} {dropped} {torn}");
+}
+
+#[test]
+fn synced_records_survive_random_crashes() {
+    crash_at_random(false);
+}
+
+#[test]
+fn overlapping_writes_survive_random_crashes_only_with_each_rule() {
+    crash_at_random(true);
+    let loses_data = || {
+        let panic = catch_unwind(|| crash_at_random(true)).expect_err("the bug is found");
+        assert!(panic.downcast_ref::<String>().is_some_and(|text| text.contains("seed")));
+    };
+    broken(LayoutRule::WritesInFlightShareNoBlock, loses_data);
+    broken(LayoutRule::GapsAreChecked, loses_data);
+    broken(Rule::OverlappingWritesFinishInOrder, loses_data);
+}
+
+#[test]
+fn damage_to_a_synced_batch_after_a_gap_is_corruption() {
+    let disk = FaultyDisk::new(0);
+    let (mut log, _) = open_with_marker(&disk, 0).expect("a log");
+    log.write(&entries(A, 1..2, b"first")).expect("written");
+    for index in [2, 3] {
+        log.begin_write(&entries(A, index..index + 1, b"later")).expect("placed").expect("a write");
+    }
+    log.await_writes().expect("synced");
+    drop(log);
+    let (_, recovered) = open_with_marker(&disk.copy(1), 1).expect("a log");
+    assert_eq!((recovered.groups[&A].entries.len(), recovered.torn), (3, None));
+    disk.flip(&path(1), (2 * FIRST_BATCH + 60) * 8);
+    assert!(matches!(open_with_marker(&disk, 1).err(), Some(Error::Corrupt(_))));
 }
