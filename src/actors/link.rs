@@ -48,6 +48,7 @@ use round_trips::RoundTrips;
 use smallvec::SmallVec;
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::task::{self, Waker};
 use std::time::Duration;
 use tokio::sync::{oneshot, watch};
@@ -104,6 +105,8 @@ pub struct PeerLink {
     silent: Option<oneshot::Sender<()>>,
     round_trips: RoundTrips,
     absences: Absences,
+    /// Whether the other node counts among the router's responsive peers.
+    is_responsive: bool,
     /// The waker of the actor's task. `None` while the connections are being served.
     waker: Option<Waker>,
     failpoint: Failpoint,
@@ -147,6 +150,7 @@ impl PeerLink {
             silent: None,
             round_trips: RoundTrips::default(),
             absences: Absences::default(),
+            is_responsive: false,
             waker: None,
             failpoint,
         }
@@ -166,6 +170,12 @@ impl PeerLink {
     /// Executes the link's pending effects.
     fn apply_effects(&mut self, ctx: &mut Context<Self>) {
         let Some(router) = self.router.clone() else { return };
+        let is_responsive = self.link.is_up() && !self.link.is_suspected();
+        match (std::mem::replace(&mut self.is_responsive, is_responsive), is_responsive) {
+            (false, true) => _ = router.responsive_peers.fetch_add(1, Ordering::Relaxed),
+            (true, false) => _ = router.responsive_peers.fetch_sub(1, Ordering::Relaxed),
+            _ => {}
+        }
         while !self.effects.is_empty() && !self.is_disconnecting {
             let effect = self.effects.remove(0);
             self.apply_effect(effect, &router, ctx);

@@ -9,7 +9,6 @@ use quorate_base::ids::Now;
 use quorate_cluster::presence::{Presence, PresenceEvent};
 use quorate_wire::Packet;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use tokio::sync::mpsc;
 
 /// Applies events until the process exits. Their senders run on the same thread, so the queue holds
@@ -30,7 +29,6 @@ pub(super) async fn run(
         }
         let standing = presence.standing();
         router.gate.update(standing);
-        router.is_cut_off.store(presence.is_cut_off(), Ordering::Relaxed);
         if standing.connections_from != before.connections_from {
             log::warn!(target: "node", "this node stalled and was given up: closing its earlier client connections");
         } else if standing.requests_from != before.requests_from {

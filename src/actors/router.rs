@@ -102,8 +102,8 @@ pub struct Router {
     pub is_disk_stalled: Arc<AtomicBool>,
     /// Whether the watchdog has found a worker in a long computation, such as a slow log entry.
     pub is_computing: Arc<AtomicBool>,
-    /// Whether the control thread reaches no majority of the nodes.
-    pub is_cut_off: Arc<AtomicBool>,
+    /// The number of peers that are connected and not suspected. The control thread counts them.
+    pub responsive_peers: Arc<AtomicUsize>,
     /// The current `limits.failover_wait` in ms, for the actors that get no settings.
     pub failover_wait_ms: Arc<AtomicU64>,
     /// The number of writing batches whose outcome this node has learned from receipts.
@@ -248,7 +248,7 @@ impl Router {
             presence,
             is_disk_stalled: Arc::default(),
             is_computing: Arc::default(),
-            is_cut_off: Arc::default(),
+            responsive_peers: Arc::default(),
             archive: watch::Sender::default(),
             leader_changes: Arc::default(),
         })

@@ -102,7 +102,7 @@ pub struct WalWriter {
     waiting: Vec<PendingAcks>,
     /// The acknowledgements of each write in flight, oldest first.
     in_flight: VecDeque<Vec<PendingAcks>>,
-    /// The threads that run those writes. The first is next.
+    /// The threads that run the overlapping writes. The first is next.
     syncers: VecDeque<Thread>,
     /// The number of slow syncs since the last fast one.
     slow_syncs: u32,

@@ -99,7 +99,7 @@ pub async fn run(
                 let cause = match sample {
                     ThreadSample::Blocked => "it is blocked",
                     _ => {
-                        "it is replaying its log or running a long command, see SLOWLOG afterwards"
+                        "it is running a long command or replaying its log, see SLOWLOG afterwards"
                     }
                 };
                 let stalled_ms = worker.stalled_ms;

@@ -263,8 +263,7 @@ impl Presence {
         }
     }
 
-    /// Returns whether this node cannot reach a majority of the nodes.
-    pub fn is_cut_off(&self) -> bool {
+    fn is_cut_off(&self) -> bool {
         self.is_majority(self.peers.values().filter(|state| state.is_lost).count())
     }
 

@@ -24,7 +24,6 @@ use super::cluster_mode::NodeShare;
 use super::codes;
 use super::command::Spec;
 use super::iteration::{parse_cursor, write_scan_reply};
-use super::plan::{Plan, plan};
 use super::reply::{Reply, read_array, read_bulk};
 use super::routing::RoutingContext;
 use hashbrown::HashTable;
@@ -343,13 +342,11 @@ impl ScanRun {
 
     /// Adds a request to the run, and returns false if it cannot be part of it. Only scans with small replies can.
     pub fn push(&mut self, spec: &Spec, argv: Argv<'_>, place: &RoutingContext<'_>) -> bool {
-        let is_scan =
-            spec.data().is_some_and(|data| matches!(data.code, codes::SCAN | codes::RANDOMKEY));
-        if is_scan
+        if let Some(code @ (codes::SCAN | codes::RANDOMKEY)) = spec.data().map(|data| data.code)
             && spec.accepts_arity(argv.len())
             && self.scans.len() < Self::SCANS_MAX
             && self.scans[0].is_small()
-            && let Plan::Scan(scan) = plan(spec, argv, place)
+            && let scan = ClusterScan::new(code, argv, place)
             && scan.is_small()
         {
             self.scans.push(scan);

@@ -45,6 +45,11 @@ impl Leading {
         }
     }
 
+    /// Returns whether some followers are waiting to learn of a slow entry's commit.
+    pub(crate) fn holds_back_commit(&self) -> bool {
+        self.slow_entry.as_ref().is_some_and(SlowEntry::is_held_back)
+    }
+
     pub(crate) fn restart_commit_wait(&mut self) {
         self.commit_wait.1 = 0;
     }

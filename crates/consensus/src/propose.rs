@@ -3,6 +3,7 @@
 use super::rules::{GroupRule, enabled};
 use super::{Group, MESSAGE_BYTES_MAX, MemberChange, Position, ReplicaId, members};
 use crate::leading::Leading;
+use crate::slow_entry::SlowEntry;
 use bytes::Bytes;
 use protobuf::Message as _;
 use quorate_base::ids::NodeId;
@@ -34,6 +35,17 @@ impl Group {
     /// acknowledgements show how fast each follower writes to its disk.
     pub fn propose_empty(&mut self) -> Option<Position> {
         self.append(Bytes::new())
+    }
+
+    /// Reports that the writes in the leader's next entry have taken `took_ms` to run. If that is long, the
+    /// followers apply the entry [in turns](crate::slow_entry).
+    #[inline]
+    pub fn expect_apply_time(&mut self, took_ms: u64) {
+        if took_ms > 0
+            && let Some(leading) = self.leading.as_mut().filter(|own| own.slow_entry.is_none())
+        {
+            leading.slow_entry = SlowEntry::new(self.raw.raft.raft_log.last_index() + 1, took_ms);
+        }
     }
 
     /// Sends the commit index to the replica on `node` now, instead of with the next entry, so that

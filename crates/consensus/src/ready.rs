@@ -8,7 +8,8 @@ use super::output::{
 use super::recover::write_state;
 use super::rules::{GroupRule, enabled};
 use super::{
-    Group, LeadershipState, Members, ReadIndexTicket, ReplicaId, STATE_BYTES, members, wire,
+    FOLLOWER_RETAIN_FACTOR, Group, LeadershipState, Members, ReadIndexTicket, ReplicaId,
+    STATE_BYTES, members, wire,
 };
 use crate::pending_writes::HeldReady;
 use bytes::Bytes;
@@ -291,10 +292,16 @@ impl Group {
                 }
                 _ => {}
             }
-            if self.leading.as_ref().is_some_and(|leading| leading.slow_entry.is_some())
+            if let Some(leading) = &mut self.leading
+                && let Some(entry) = &mut leading.slow_entry
                 && matches!(message.msg_type, MessageType::MsgAppend | MessageType::MsgHeartbeat)
             {
-                self.hold_back_commit(&mut message);
+                let (members, bytes_max) =
+                    (self.configurations.latest(), self.retain_bytes * FOLLOWER_RETAIN_FACTOR);
+                if !entry.hold_back(&mut message, &self.raw.raft, members, self.now.mono, bytes_max)
+                {
+                    leading.slow_entry = None;
+                }
             }
             message.request_snapshot =
                 (wire::is_response(&message) && self.configurations.is_unknown()).into();

@@ -14,10 +14,10 @@
 //! response therefore ends the first turn. Only one entry is treated this way at a time, so a stream of
 //! slow writes cannot leave a follower far behind.
 
-use super::leading::Leading;
-use super::log::entry_size;
-use super::rules::{GroupRule, enabled};
-use super::{FOLLOWER_RETAIN_FACTOR, Group, ReplicaId};
+use super::{Members, ReplicaId};
+use crate::log::{Log, entry_size};
+use crate::rules::{GroupRule, enabled};
+use raft::Raft;
 use raft::eraftpb::Message;
 use std::cmp::Reverse;
 
@@ -35,10 +35,10 @@ pub(crate) struct SlowEntry {
     /// The time that the leader has taken, in ms.
     took_ms: u64,
     /// The first turn, once the entry is committed.
-    turn: Option<Turn>,
+    turn: Option<FirstTurn>,
 }
 
-struct Turn {
+struct FirstTurn {
     /// The followers that do not learn of the commit yet.
     held: Vec<ReplicaId>,
     /// The monotonic time in ms at which the turn ends at the latest.
@@ -47,61 +47,61 @@ struct Turn {
     bytes: u64,
 }
 
-impl Leading {
-    /// Returns whether some followers are waiting to learn of a slow entry's commit.
-    pub(crate) fn holds_back_commit(&self) -> bool {
-        self.slow_entry.as_ref().is_some_and(|entry| entry.turn.is_some())
-    }
-}
-
-impl Group {
-    /// Reports that the writes in the leader's next entry have taken `took_ms` to run.
+impl SlowEntry {
+    /// Returns the state for the entry at `index`, if its writes have taken long enough.
     #[inline]
-    pub fn expect_apply_time(&mut self, took_ms: u64) {
-        if took_ms >= SLOW_MS {
-            let entry = SlowEntry { index: self.last_index() + 1, took_ms, turn: None };
-            if let Some(leading) = &mut self.leading {
-                leading.slow_entry.get_or_insert(entry);
-            }
-        }
+    pub(crate) fn new(index: u64, took_ms: u64) -> Option<SlowEntry> {
+        (took_ms >= SLOW_MS).then_some(SlowEntry { index, took_ms, turn: None })
     }
 
-    /// Lowers the commit index in an append or a heartbeat, if its receiver must not apply a slow entry yet.
+    /// Returns whether some followers are waiting to learn of the commit.
+    pub(crate) fn is_held_back(&self) -> bool {
+        self.turn.is_some()
+    }
+
+    /// Lowers the commit index in an append or a heartbeat, if its receiver must not apply the entry yet. Returns
+    /// false once the first turn is over. The held followers may get `bytes_max` of later entries until then.
     #[cold]
-    pub(super) fn hold_back_commit(&mut self, message: &mut Message) {
-        let (raft, members) = (&self.raw.raft, self.configurations.latest());
-        let Some(leading) = &mut self.leading else { return };
-        let Some(entry) = &mut leading.slow_entry else { return };
-        if raft.raft_log.committed < entry.index {
-            return;
+    pub(crate) fn hold_back(
+        &mut self,
+        message: &mut Message,
+        raft: &Raft<Log>,
+        members: &Members,
+        now_ms: u64,
+        bytes_max: u64,
+    ) -> bool {
+        if raft.raft_log.committed < self.index {
+            return true;
         }
-        let followers = || members.voters.iter().copied().filter(|id| *id != self.id);
+        let followers = || members.voters.iter().copied().filter(|id| id.0 != raft.id);
         let progress = |id: ReplicaId| raft.prs().get(id.0);
         let needed = members.voters.len() / 2;
-        let turn = entry.turn.get_or_insert_with(|| {
+        let turn = self.turn.get_or_insert_with(|| {
             let mut held = Vec::from_iter(followers());
             held.sort_by_key(|id| Reverse(progress(*id).map(|one| one.matched)));
             held.truncate(needed);
-            let deadline = self.now.mono + TURN_FACTOR * entry.took_ms + TURN_SLACK_MS;
-            Turn { held, deadline, bytes: 0 }
+            FirstTurn {
+                held,
+                deadline: now_ms + TURN_FACTOR * self.took_ms + TURN_SLACK_MS,
+                bytes: 0,
+            }
         });
         let is_held = turn.held.contains(&ReplicaId(message.to));
         turn.bytes += message.entries.iter().filter(|_| is_held).map(entry_size).sum::<u64>();
         let has_applied =
-            |id: &ReplicaId| progress(*id).is_some_and(|one| one.committed_index >= entry.index);
+            |id: &ReplicaId| progress(*id).is_some_and(|one| one.committed_index >= self.index);
         let others = followers().count().saturating_sub(needed);
         // A replica that stores a membership change must know that the previous one is committed. It could
         // otherwise campaign two configurations behind, with a quorum that the current one does not meet.
-        let changes_members = raft.pending_conf_index >= entry.index
-            && enabled(GroupRule::MemberChangesRevealCommits);
-        if followers().filter(has_applied).count() >= needed.min(others)
+        let changes_members =
+            raft.pending_conf_index >= self.index && enabled(GroupRule::MemberChangesRevealCommits);
+        let is_over = followers().filter(has_applied).count() >= needed.min(others)
             || changes_members
-            || self.now.mono >= turn.deadline
-            || turn.bytes > self.retain_bytes * FOLLOWER_RETAIN_FACTOR
-        {
-            leading.slow_entry = None;
-        } else if is_held {
-            message.commit = message.commit.min(entry.index - 1);
+            || now_ms >= turn.deadline
+            || turn.bytes > bytes_max;
+        if is_held && !is_over {
+            message.commit = message.commit.min(self.index - 1);
         }
+        !is_over
     }
 }

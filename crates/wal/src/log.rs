@@ -322,7 +322,7 @@ impl<D: Disk> SegmentLog<D> {
         Ok(())
     }
 
-    /// Waits until no write is in flight. Runs those that no thread has started.
+    /// Waits until no write is in flight. Runs any write that no thread has started.
     pub fn await_writes(&mut self) -> Result<()> {
         self.usable()?;
         self.in_flight.iter().for_each(|write| write.run());

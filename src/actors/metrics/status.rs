@@ -55,7 +55,8 @@ impl Metrics {
     /// Returns the health without asking the workers, or `None` before their first report.
     pub(super) fn health_while_computing(&self) -> Option<NodeHealth> {
         let mut health = self.with_own_checks(self.last_health.clone()?);
-        health.lacks_quorum |= self.router.is_cut_off.load(Ordering::Relaxed);
+        let reached = 1 + self.router.responsive_peers.load(Ordering::Relaxed);
+        health.lacks_quorum |= 2 * reached <= self.map.members.len();
         Some(health)
     }
 

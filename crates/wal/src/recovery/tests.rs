@@ -330,7 +330,7 @@ struct CrashTest {
     states: Vec<Groups>,
     /// The number of batches since the last restart that are synced and must survive.
     synced_batches: usize,
-    /// Whether writes may overlap, and those that no thread has run yet.
+    /// Whether writes may overlap, and the writes that no thread has run yet.
     overlaps: bool,
     unstarted: Vec<Arc<PendingWrite<FaultyFile>>>,
     cuts: usize,
