@@ -10,7 +10,6 @@ queues       runs the clients of job queues, which are in jobs/
 native/      the floor, the delay relay and the slow clock, in C
 load         runs the load generator in interleaved rounds
 callgrind    counts instructions per operation
-perf         counts system calls and other kernel events
 report       ratios with their spread, as a table and as CSV
 workloads    runs the standard workloads, with or without a node failure
 performance  measures the manual's performance page

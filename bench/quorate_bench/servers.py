@@ -197,15 +197,6 @@ class Server:
         return [sum(partition < partitions for partition in node["partitions_led"])
                 for node in self.nodes[0].status()["nodes"]]
 
-    def move_leaders(self, partitions, index):
-        """Makes the node at `index` lead all of the default table's `partitions`."""
-        for partition in range(partitions):
-            for node in self.nodes:
-                with contextlib.suppress(Failure):  # only the partition's leader accepts this
-                    resp.call(node.port, "CLUSTER", "TRANSFER", partition, index + 1)
-        wait_until(f"node {index + 1} leads all partitions",
-                   lambda: self.leader_counts(partitions)[index] == partitions)
-
 
 class Fleet:
     """The owner of a temporary directory, reserved ports and child processes."""

@@ -7,9 +7,9 @@ import shutil
 from dataclasses import replace
 from functools import partial
 
-from .. import perf, postgres, programs, queues
+from .. import postgres, programs, queues
 from ..load import Load, measure, run_generator
-from ..report import at_least, at_most
+from ..report import at_least
 from ..servers import SYNCED
 from ..suite import Suite, Versus, positive
 from ..system import wait_until
@@ -84,24 +84,6 @@ def etcd(bench):
             return measure(theirs, partial(run_generator, command))
 
         bench.add_runs(f"{label} {load}", *bench.interleave(bench.side(ours, load), put))
-
-
-@suite.section(Versus.FIXED)
-def allocations(bench):
-    """The leader's heap allocations per unpipelined SET, including those of its timers."""
-    if not perf.is_usable():
-        return bench.report.note("skipped, because perf is missing or may not trace programs")
-    server = bench.fleet.start(bench.ours, SYNCED)
-    bench.fill([server], KEYS)
-    with perf.allocation_events(bench.ours.path) as events:
-        for label, load, _ in WRITES[:2]:
-            def count(seed):
-                with perf.counting(server.nodes[0].process.pid, events) as counts:
-                    writes = bench.generate(server, load, seed)["ops"]
-                return {"allocations": sum(counts.values()) / writes}
-
-            bench.report.add_rounds(f"{label} {load}", {"allocations": "per op"}, *bench.interleave(count),
-                                    goals={"allocations": at_most(12)})
 
 
 @suite.section(Versus.REDIS)

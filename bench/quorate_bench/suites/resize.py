@@ -171,9 +171,9 @@ def clients(bench):
     time.sleep(options.seconds)
     rows = stop()
 
-    grow, six, shrink, three = times.values()
-    moving = rows[int(grow):math.ceil(six)] + rows[int(shrink):math.ceil(three)]
-    at_rest = {3: rows[:int(grow)], 6: rows[math.ceil(six):int(shrink)]}
+    growth, six, shrink, three = times.values()
+    moving = rows[int(growth):math.ceil(six)] + rows[int(shrink):math.ceil(three)]
+    at_rest = {3: rows[:int(growth)], 6: rows[math.ceil(six):int(shrink)]}
     case, add = f"{rate:,} op/s", bench.report.add
     for nodes, phase in at_rest.items():
         p99 = [[statistics.median(row["p99_us"] for row in one)] for one in (moving, phase)]
@@ -181,7 +181,7 @@ def clients(bench):
     for name, phase in (("at rest", at_rest[3] + at_rest[6]), ("moving", moving)):
         add(case, f"longest wait {name}", "ms", [max(row["max_us"] for row in phase) / 1000])
     add(case, "errors", "requests", [_failures(rows)], goal=Goal("<=", 0))
-    add(case, "3 to 6 nodes", "s", [six - grow])
+    add(case, "3 to 6 nodes", "s", [six - growth])
     add(case, "6 to 3 nodes", "s", [three - shrink])
     panels = {"Operations per second": [row["ok"] for row in rows],
               "p99 latency in ms": [row["p99_us"] / 1000 for row in rows]}

@@ -1,4 +1,4 @@
-"""Lua scripts, and job queues that are built on them."""
+"""Lua scripts on 60 partitions."""
 
 import itertools
 import random
@@ -6,12 +6,11 @@ import selectors
 import time
 from functools import partial
 
-from .. import queues
 from ..load import Load
-from ..report import at_least, at_most
+from ..report import at_least
 from ..resp import SLOTS, call, connect, encode, key, slot
-from ..servers import IN_MEMORY, SPREAD, SYNCED
-from ..suite import Suite, Versus, names
+from ..servers import SPREAD
+from ..suite import Suite, Versus
 from ..system import Failure
 
 SCRIPT = """
@@ -28,51 +27,13 @@ redis.call('HSET', 'jobs:' .. id, 'state', 'waiting')
 return redis.call('LPUSH', KEYS[2], id)
 """
 TTL = 3600
-# The topologies of the job queues, with their throughput goals.
-QUEUE_TOPOLOGIES = {"synced": (SYNCED, 0.7), "memory": (IN_MEMORY, 1.0)}
 
 suite = Suite(rounds=3, seconds=1.0, keys=30_000, clients=50)
-suite.option("--topologies", type=names(QUEUE_TOPOLOGIES), default="synced,memory",
-             help="for the job queues")
-suite.option("--prefixes", type=names(["bull", "{bull}"]), default="bull,{bull}",
-             help="BullMQ's key prefixes")
-suite.option("--local-leaders", action="store_true",
-             help="for the job queues: move all leaders to the worker's node")
 
 
 def _load_script(servers, script):
     """Loads a script on all servers and returns its SHA-1."""
     return [call(server.port, "SCRIPT", "LOAD", script) for server in servers][0].decode()
-
-
-def _load(bench, command, pipeline):
-    """Returns a load in which KEY stands for a random key."""
-    return Load(command=command.replace("KEY", f"key:{{{bench.options.keys}}}"),
-                clients=bench.options.clients, pipeline=pipeline)
-
-
-@suite.section(Versus.REDIS)
-def memory(bench):
-    """EVALSHA of INCR and EXPIRE on one key, on one node in memory."""
-    servers = bench.pair(IN_MEMORY)
-    command = f"EVALSHA {_load_script(servers, SCRIPT)} 1 KEY {TTL}"
-    for pipeline, goal in [(1, 0.9), (16, 1.2)]:
-        bench.compare(f"P={pipeline}", servers, _load(bench, command, pipeline),
-                      goals={"throughput": at_least(goal)})
-
-
-@suite.section(Versus.SELF)
-def overhead(bench):
-    """Server CPU of the script `return 1` minus that of EXISTS."""
-    servers = bench.start(IN_MEMORY)
-    commands = f"EVALSHA {_load_script(servers, 'return 1')} 1 KEY", "EXISTS KEY"
-
-    def difference(server, seed):
-        script, exists = (bench.side(server, _load(bench, one, 16))(seed) for one in commands)
-        return (script["server CPU"] - exists["server CPU"]) / 1000
-
-    sides = bench.interleave(*[partial(difference, server) for server in servers])
-    bench.report.add("P=16", "CPU per call", "us", *sides, goal=at_most(2.0))
 
 
 def _closed_loop(options, server, requests, reply_lines, pipeline):
@@ -149,32 +110,3 @@ def new_keys(bench):
     for clients in (1, bench.options.clients):
         bench.compare(f"c={clients}", servers, Load(command=command, clients=clients, pipeline=1),
                       baseline=Load("set", clients=clients, pipeline=1))
-
-
-def _compare_queue(bench, label, command):
-    """Runs a job queue with one producer and one worker, on different nodes if possible."""
-    def start_clients(server):
-        if bench.options.local_leaders and server.program.is_quorate and len(server.nodes) > 1:
-            server.move_leaders(1, 1)
-        return queues.start_pair(bench, command, server.port, server.node_port(1))
-
-    for name in bench.options.topologies:
-        topology, goal = QUEUE_TOPOLOGIES[name]
-        servers = bench.pair(topology)
-        bench.compare_actions(f"{label}{name}", servers, [start_clients(one) for one in servers],
-                              {"throughput": at_least(goal)})
-        bench.fleet.stop_all()
-
-
-@suite.section(Versus.REDIS)
-def bullmq(bench):
-    """BullMQ jobs added and processed."""
-    for prefix in bench.options.prefixes if queues.install(bench.report, "node", "npm") else ():
-        _compare_queue(bench, f"{prefix} ", [*queues.NODE, queues.JOBS / "bullmq_client.js", prefix])
-
-
-@suite.section(Versus.REDIS)
-def celery(bench):
-    """Celery tasks sent and executed, and their results read."""
-    if queues.install(bench.report):
-        _compare_queue(bench, "", [queues.PYTHON, queues.JOBS / "celery_client.py"])

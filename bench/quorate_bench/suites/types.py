@@ -1,10 +1,9 @@
-"""Hashes, lists, sets, sorted sets and streams, on one node in memory."""
+"""The memory of hashes, lists, sets, sorted sets and streams, and the cost of blocking pops."""
 
 import selectors
 import time
 from functools import partial
 
-from ..load import Load
 from ..report import at_least, at_most
 from ..resp import connect, encode
 from ..servers import IN_MEMORY, SYNCED
@@ -18,32 +17,7 @@ def _elements(count, shape):
     return " ".join(shape.format(n=n, value=VALUE) for n in range(count))
 
 
-# In a command pattern, {100} is a random number below 100 and {} is a counter.
-COMMANDS = {
-    "lpush": f"LPUSH list:{{1000}} {VALUE}",
-    "rpop": "RPOP list:{1000}",
-    "hset": f"HSET hash:{{10000}} field:{{10}} {VALUE}",
-    "hget": "HGET hash:{10000} field:{10}",
-    "sadd": "SADD set:{10000} member:{20}",
-    "sismember": "SISMEMBER set:{10000} member:{20}",
-    "zadd": "ZADD sorted:{10000} {1000} member:{20}",
-    "zscore": "ZSCORE sorted:{10000} member:{20}",
-    "xadd": f"XADD stream:{{1000}} * field {VALUE}",
-}
-# The command that creates 1,000 collections, its repetitions, and the command that reads one.
-RANGES = {
-    "lrange": (f"RPUSH few:list:{{}} {_elements(100, '{value}')}", 1000,
-               "LRANGE few:list:{1000} 0 99"),
-    "hgetall": (f"HSET few:hash:{{}} {_elements(20, 'field:{n} {value}')}", 1000,
-                "HGETALL few:hash:{1000}"),
-    "zrange": (f"ZADD few:sorted:{{}} {_elements(100, '{n} member:{n}')}", 1000,
-               "ZRANGE few:sorted:{1000} 0 99"),
-    "xrange": (f"XADD few:stream:{{1000}} * field {VALUE}", 130_000,
-               "XRANGE few:stream:{1000} - + COUNT 100"),
-    "smembers": (f"SADD few:set:{{}} {_elements(100, 'member:{n}')}", 1000,
-                 "SMEMBERS few:set:{1000}"),
-}
-# Each repetition adds one small hash, or one element to a large collection.
+# Each repetition adds one small hash, or one element to a large collection. {} is a counter.
 COLLECTIONS = {
     "hashes": f"HSET user:{{}} {_elements(10, 'field:{n} {value}')}",
     "hash": "HSET large field:{} {}",
@@ -53,63 +27,15 @@ COLLECTIONS = {
     "stream": "XADD large * field {}",
 }
 
-suite = Suite(rounds=3, seconds=0.5, pipelines="16,1", clients=50)
-suite.option("--tests", type=names([*COMMANDS, *RANGES, *COLLECTIONS]), metavar="NAME,...",
-             help="a subset of the commands, or of the collections in section memory")
+suite = Suite(rounds=3, seconds=0.5, clients=50)
+suite.option("--tests", type=names(COLLECTIONS), metavar="NAME,...",
+             help="a subset of the collections in section memory")
 suite.option("--members", type=positive(int), default=1_000_000, help="size of a large collection")
 suite.option("--hashes", type=positive(int), default=100_000, help="number of small hashes")
 
 
 def _chosen(bench, tests):
     return {name: test for name, test in tests.items() if name in (bench.options.tests or tests)}
-
-
-def _compare(bench, name, servers, command, rates, throughput_goals, cpu_goals=None):
-    """Compares a command at each pipeline depth. Rates and goals are by pipeline depth.
-
-    Both sides receive the same number of requests, so that their collections stay equal. `rates`
-    are Redis's approximate requests per second, and turn --seconds into that number.
-    """
-    options = bench.options
-    for pipeline in options.pipelines:
-        requests = max(1, int(rates.get(pipeline, rates[16]) * options.seconds))
-        load = Load(command=command, clients=options.clients, pipeline=pipeline, requests=requests)
-        goals = {"throughput": at_least(throughput_goals.get(pipeline)),
-                 "server CPU": at_most((cpu_goals or {}).get(pipeline))}
-        bench.compare(f"{name} P={pipeline}", servers, load, goals=goals)
-
-
-@suite.section(Versus.REDIS)
-def commands(bench):
-    """Commands that read or write one element."""
-    chosen = _chosen(bench, COMMANDS)
-    if "rpop" in chosen and "lpush" not in chosen:
-        raise Failure("rpop needs the lists that lpush creates: pass --tests lpush,rpop")
-    servers = bench.pair(IN_MEMORY)
-    for name, command in chosen.items():
-        _compare(bench, name, servers, command, {1: 60_000, 16: 500_000}, {1: 1.1, 16: 2.0},
-                 {1: 0.85, 16: 0.5})
-
-
-@suite.section(Versus.REDIS)
-def ranges(bench):
-    """Commands that read 100 elements (HGETALL: 20 fields)."""
-    servers = bench.pair(IN_MEMORY)
-    for name, (create, times, read) in _chosen(bench, RANGES).items():
-        for server in servers:
-            bench.repeat(server, create, times)
-        _compare(bench, name, servers, read, {1: 20_000, 16: 40_000}, {1: 1.0, 16: 1.3})
-
-
-@suite.section(Versus.REDIS)
-def ranking(bench):
-    """ZADD and ZRANK in one sorted set of --members."""
-    servers, rank = bench.pair(IN_MEMORY), f"{{{bench.options.members}}}"
-    for server in servers:
-        bench.repeat(server, "ZADD board {} member:{}", bench.options.members)
-    for name, command in [("zadd", f"ZADD board {rank} member:{rank}"),
-                          ("zrank", f"ZRANK board member:{rank}")]:
-        _compare(bench, name, servers, command, {1: 60_000, 16: 250_000}, {1: 1.0, 16: 1.5})
 
 
 @suite.section(Versus.REDIS)

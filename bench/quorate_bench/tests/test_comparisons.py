@@ -43,7 +43,7 @@ class ComparisonTest(unittest.TestCase):
     def test_unsupported_section_is_skipped_unless_it_was_named(self):
         sections, _ = cli.select_sections(durable.suite, None, VALKEY)
         self.assertNotIn("snapshot", [section.name for section in sections])
-        self.assertRaises(Failure, cli.select_sections, durable.suite, ["writes", "snapshot"], VALKEY)
+        self.assertRaises(Failure, cli.select_sections, durable.suite, ["interval", "snapshot"], VALKEY)
         self.assertEqual(cli.select_sections(durable.suite, ["snapshot"], QUORATE)[1], [])
 
     def test_every_subcommand_parses_its_defaults(self):
