@@ -29,6 +29,9 @@ const READER_TIMEOUT: Duration = Duration::from_secs(30);
 /// The time between two attempts to start a backup during a split or merge.
 const SEAL_WAIT: Duration = Duration::from_millis(100);
 
+/// The number of backups that an export may begin, as long as the client has received nothing.
+const ATTEMPTS_MAX: usize = 3;
+
 /// The error text for a client.
 type Refused = String;
 
@@ -50,13 +53,14 @@ impl RdbExport<'_> {
         let marker = self.marker.clone();
         let name = &marker[..16];
         let before = self.session.output.sent();
-        let outcome = match self.begin_export(name).await? {
-            Ok(source) => self.stream_rdb(source).await,
-            Err(refused) => Err(refused),
-        };
-        if !self.session.state.client.sync.omits_keys {
-            // If this fails, the partitions drop their images once they are idle.
-            self.call_cluster(["CLUSTER", "RELEASE", name].into_iter().collect()).await?;
+        let mut outcome = self.attempt(name).await?;
+        for _ in 1..ATTEMPTS_MAX {
+            // A leader transfer that was in flight when the backup began has dropped an image.
+            let has_lost_image =
+                outcome.as_ref().is_err_and(|error| error.starts_with("NOSNAPSHOT"));
+            if has_lost_image && self.session.output.sent() == before {
+                outcome = self.attempt(name).await?;
+            }
         }
         let (id, address) = (self.session.state.client.id, &self.session.state.client.address);
         let Err(error) = outcome else {
@@ -70,6 +74,19 @@ impl RdbExport<'_> {
         }
         Reply::new(out, false).error(&error);
         Ok(())
+    }
+
+    /// Takes a backup, writes it to the client without the final marker, and releases it.
+    async fn attempt(&mut self, name: &str) -> io::Result<Result<(), Refused>> {
+        let outcome = match self.begin_export(name).await? {
+            Ok(source) => self.stream_rdb(source).await,
+            Err(refused) => Err(refused),
+        };
+        if !self.session.state.client.sync.omits_keys {
+            // If this fails, the partitions drop their images once they are idle.
+            self.call_cluster(["CLUSTER", "RELEASE", name].into_iter().collect()).await?;
+        }
+        Ok(outcome)
     }
 
     /// Starts the backup, and reads the function libraries as of the same moment.
