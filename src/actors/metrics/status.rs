@@ -56,7 +56,7 @@ impl Metrics {
     pub(super) fn health_while_computing(&self) -> Option<NodeHealth> {
         let mut health = self.with_own_checks(self.last_health.clone()?);
         let reached = 1 + self.router.responsive_peers.load(Ordering::Relaxed);
-        health.lacks_quorum |= 2 * reached <= self.map.members.len();
+        health.lacks_quorum |= 2 * reached <= self.map.voters().count();
         Some(health)
     }
 
