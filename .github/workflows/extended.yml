@@ -22,5 +22,5 @@ jobs:
       - uses: mamba-org/setup-micromamba@v3
         with:
           init-shell: none
-      - run: rustup toolchain install && rustup component add clippy
+      - run: rustup toolchain install
       - run: .ci/extended
