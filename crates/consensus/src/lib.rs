@@ -269,9 +269,12 @@ impl Group {
     /// Evicts applied entries from memory, retaining the newest for slightly lagging replicas.
     /// Evicted entries stay on disk until a snapshot covers them.
     fn evict_applied(&mut self) {
-        let leads = self.raw.raft.state == StateRole::Leader;
-        let retain =
-            if leads { self.retain_bytes } else { self.retain_bytes * FOLLOWER_RETAIN_FACTOR };
+        let retain = match self.raw.raft.state {
+            // No other replica can lag, as in an eventual table or a single server.
+            StateRole::Leader if self.raw.raft.prs().iter().len() == 1 => 0,
+            StateRole::Leader => self.retain_bytes,
+            _ => self.retain_bytes * FOLLOWER_RETAIN_FACTOR,
+        };
         if self.raw.store().bytes() <= retain {
             return;
         }

@@ -26,6 +26,9 @@ use std::collections::{BTreeSet, VecDeque};
 /// The memory overhead per entry in bytes, counted towards the size limits.
 const ENTRY_OVERHEAD: u64 = 48;
 
+/// The number of entries below which the log does not release unused slots.
+const SLOTS_MIN: usize = 16;
+
 /// The most vectors that a log keeps for reuse, and the most entries for which each has room.
 const BUFFERS_MAX: usize = 2;
 const BUFFER_ENTRIES_MAX: usize = 8;
@@ -346,6 +349,11 @@ impl Log {
             self.bytes -= entry_size(&gone);
             self.compacted_bytes += entry_size(&gone);
             self.base = (gone.index, gone.term);
+        }
+        // A burst or a recovery must not leave its slots allocated.
+        let slots = 2 * self.entries.len().max(SLOTS_MIN);
+        if self.entries.capacity() > 2 * slots {
+            self.entries.shrink_to(slots);
         }
     }
 

@@ -718,6 +718,13 @@ fn replicated_entries_are_evicted() {
 }
 
 #[test]
+fn single_replica_keeps_no_applied_entries() {
+    let mut cluster = Cluster::with_leader(1);
+    write(&mut cluster, 1, b"a");
+    assert_eq!((cluster.data(1), cluster[1].log_bytes()), (vec![&b"a"[..]], 0));
+}
+
+#[test]
 fn catch_up_prefers_disk_entries_to_snapshot() {
     let mut cluster = Cluster::with_leader(3);
     cluster[1].retain_bytes = 0;
