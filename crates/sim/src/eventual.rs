@@ -13,6 +13,7 @@ use quorate_commands::Redis;
 use quorate_commands::eventual::messages::{self, RemoteRecord};
 use quorate_partition::bucket::replication::anti_entropy::{RepairId, RepairRequest};
 use quorate_partition::bucket::{Bucket, Executed, Outbox};
+use quorate_store::eventual::context::Dot;
 use quorate_store::eventual::progress::ReplicationReply;
 use quorate_store::tables::{KeyHasher, KeyRef, Tables};
 use std::collections::{BTreeSet, VecDeque};
@@ -320,6 +321,30 @@ fn quorum_read_sees_a_deletion_whose_tombstone_was_collected() {
     assert_eq!(world.values(2), [1]);
     world.quorum_read(2);
     assert!(world.values(2).is_empty());
+}
+
+#[test]
+fn replication_messages_do_not_grow_with_past_crashes() {
+    let mut world = EventualWorld::new();
+    world.quiesce();
+    let mut largest_message_after = |incarnations: std::ops::Range<u64>| {
+        for incarnation in incarnations {
+            world.replicas[1] = SimReplica::new(1, incarnation);
+            world.quiesce();
+        }
+        world.late.clear();
+        world.command(0, SET, &[KEY, "1"]);
+        world.command(0, DELETE, &[KEY]);
+        world.quiesce();
+        let messages = world.late.iter().filter(|one| matches!(one.waiter, Waiter::Message(_)));
+        messages.map(|one| one.batch.bytes()).max().unwrap()
+    };
+    let (young, old) = (largest_message_after(2..3), largest_message_after(3..50));
+    assert!(old < 2 * young, "{young} bytes have become {old}");
+    let progress = &world.replicas[0].tables().eventual().unwrap().progress;
+    let watermark = progress.watermark();
+    let is_final = |writer: &_| watermark.contains(Dot::last_possible(*writer));
+    assert_eq!(watermark.writers().filter(is_final).count(), 48, "all but the last are drained");
 }
 
 #[test]

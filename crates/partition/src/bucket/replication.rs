@@ -91,8 +91,8 @@ pub(super) struct HandoffQueue {
     /// The monotonic time in ms since which the remote replica has continuously had unacknowledged
     /// writes.
     behind_since: Option<u64>,
-    /// The last summary that the remote replica acknowledged at `address`. It avoids resending a
-    /// summary that has nothing new.
+    /// The last summary that the remote replica acknowledged at `address`. Later summaries omit
+    /// its contents.
     acked: Option<RoundSummary>,
     pub(super) round: Option<RepairRound>,
     /// The monotonic time in ms of the first round. `compare_at` is the earliest time for the next
@@ -419,7 +419,10 @@ impl EventualReplicas {
                     envelope: ReplicationEnvelope { from: source.writer, to: address },
                     records: records.clone(),
                     collected: ReplicationDelta::default(),
-                    summary: summary.as_ref().map(RoundSummary::to_bytes),
+                    summary: summary.as_ref().map(|summary| match &queues.acked {
+                        Some(acked) => summary.since(acked).to_bytes(),
+                        None => summary.to_bytes(),
+                    }),
                 });
                 queues.not_before = now.mono + SEND_INTERVAL_MS;
                 queues.sent =

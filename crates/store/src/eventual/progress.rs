@@ -94,7 +94,7 @@ pub enum ReplicationReply {
 /// The last message of an anti-entropy round: the sender's state when the round began.
 ///
 /// The receiver now has every write that the sender held then, so it can adopt the watermark.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RoundSummary {
     /// The timestamp of the sender's last applied operation.
     pub timestamp: Millis,
@@ -102,11 +102,27 @@ pub struct RoundSummary {
     pub watermark: Context,
     /// The writers whose messages the sender rejects.
     pub retired: BTreeSet<ReplicaId>,
+    /// The number of further retired writers, which an earlier summary has named.
+    pub omitted: usize,
     /// The sender's partition, or `None` in a summary that a replica applies to itself.
     pub sender: Option<PartitionId>,
 }
 
 impl RoundSummary {
+    /// Returns the part of this summary that is new to a replica that has applied `earlier`.
+    ///
+    /// Every crash of a node adds a writer for good. Whole summaries would therefore make the log
+    /// of an old cluster grow faster than that of a new one.
+    pub fn since(&self, earlier: &RoundSummary) -> RoundSummary {
+        let mut watermark = Context::default();
+        for dot in self.watermark.dots().filter(|dot| !earlier.watermark.contains(*dot)) {
+            watermark.add(dot);
+        }
+        let retired = &self.retired - &earlier.retired;
+        let omitted = self.omitted + self.retired.len() - retired.len();
+        RoundSummary { watermark, retired, omitted, ..*self }
+    }
+
     /// Encodes the summary.
     pub fn to_bytes(&self) -> Vec<u8> {
         // These types always serialise, and the receiver rejects an empty summary.
@@ -164,7 +180,7 @@ impl ReplicationProgress {
             timestamp,
             watermark: self.watermark.clone(),
             retired: self.retired.clone(),
-            sender: None,
+            ..RoundSummary::default()
         }
     }
 
@@ -210,9 +226,10 @@ impl ReplicationProgress {
     /// Records that the summary's sender has completed an anti-entropy round to this replica, and
     /// merges the summary's watermark and retired writers into this replica's.
     pub fn complete_round(&mut self, summary: RoundSummary) {
-        let RoundSummary { timestamp, watermark, retired, sender } = summary;
+        let RoundSummary { timestamp, watermark, retired, omitted, sender } = summary;
         if let Some(sender) = sender {
-            self.rounds.insert(sender, CompletedRound { timestamp, retired: retired.len() });
+            let retired = retired.len().saturating_add(omitted);
+            self.rounds.insert(sender, CompletedRound { timestamp, retired });
         }
         self.watermark.join(&watermark);
         self.retired.extend(retired);

@@ -23,7 +23,7 @@ use quorate_base::rules::{Rule, enabled};
 use quorate_batch::machine::StateMachine;
 use quorate_store::eventual::context::{Context, Dot};
 use quorate_store::eventual::delta::ReplicationDelta;
-use quorate_store::eventual::progress::ReplicationEnvelope;
+use quorate_store::eventual::progress::{ReplicationEnvelope, RoundSummary};
 use quorate_store::eventual::record::{Record, SiblingRule};
 use quorate_store::tables::eventual::EventualReplica;
 use std::collections::BTreeSet;
@@ -110,8 +110,8 @@ impl TombstoneCollector {
             return None;
         }
         self.advance_at = now.mono + ADVANCE_MS;
-        let mut summary = progress.summary(timestamp);
-        summary.retired.extend(&self.retiring);
+        let mut summary =
+            RoundSummary { timestamp, retired: self.retiring.clone(), ..RoundSummary::default() };
         for replica in std::mem::take(&mut self.unknown) {
             summary.watermark.add(Dot { replica, number: 1 });
         }
