@@ -155,15 +155,18 @@ fn pfcount(call: &mut Call<'_>) -> CommandResult {
 
 /// Returns the union of the sketches of all keys as a dense sketch, and whether any of them is dense.
 fn union(call: &mut Call<'_>) -> CommandResult<(SketchBuf, bool)> {
-    let (mut union, mut dense) = (SketchBuf::new_dense(), false);
+    let (mut union, mut dense) = (None, false);
     for (index, _) in call.distinct_keys(0..call.args.len()) {
         let KeyRef { table, hash, name } = call.key_at(index);
         let Some(item) = call.tables.get(table, hash, name) else { continue };
         let sketch = Sketch::read(item.value().string()?)?;
-        union.raise_dense(sketch)?;
+        match union {
+            None if sketch.is_dense() => union.insert(SketchBuf::copy_of(sketch)).mark_stale(),
+            _ => union.get_or_insert_with(SketchBuf::new_dense).raise_dense(sketch)?,
+        }
         dense |= sketch.is_dense();
     }
-    Ok((union, dense))
+    Ok((union.unwrap_or_else(SketchBuf::new_dense), dense))
 }
 
 fn pfmerge(call: &mut Call<'_>) -> CommandResult {
