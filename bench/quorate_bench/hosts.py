@@ -184,7 +184,7 @@ def _start_cluster(hosts, nodes, phase, load_host):
         for node in started:
             if node.process.poll() is not None:
                 raise Failure(f"{node.log.stem} did not start:\n{node.log_tail()}")
-        return all(b" is ready after " in node.log.read_bytes() for node in started)
+        return all(b" has started after " in node.log.read_bytes() for node in started)
 
     wait_until(f"all nodes are ready; see {hosts.logs}", all_are_ready, START_TIMEOUT)
     targets = [f"--target={f'[{host}]' if ':' in host else host}:{port}" for _, host, port in nodes]

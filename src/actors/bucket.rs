@@ -24,6 +24,7 @@ mod report;
 mod scripts;
 mod subscriptions;
 mod table_counts;
+mod turn;
 mod workload;
 
 pub use self::membership::configure_core;
@@ -36,6 +37,7 @@ use self::memory::MemoryMeter;
 use self::quorum::{PartialBatch, QuorumReads};
 use self::raft_packets::{RaftPackets, SPARE_INTERVAL};
 use self::table_counts::TableCounts;
+use self::turn::{Deferred, Turn};
 use self::workload::LargeKeyScan;
 use super::drained::run_when_drained;
 use super::interval::{run_interval, run_interval_while};
@@ -89,6 +91,7 @@ pub struct Bucket {
     out: Outbox,
     /// An empty vector that is swapped with the submission queue, to reuse its allocation.
     submissions: Vec<Submitted>,
+    turn: Turn,
     clock: fn() -> Now,
     /// The monotonic clock reading, in ms, that is time zero for the core.
     epoch: u64,
@@ -192,6 +195,7 @@ impl Bucket {
         failpoint: Failpoint,
     ) -> Bucket {
         Bucket {
+            turn: Turn::new(core.maintenance.stopwatch.unwrap_or(|| 0)),
             core,
             parked: Vec::new(),
             long: LongPrograms::default(),
@@ -409,7 +413,13 @@ impl Actor for Bucket {
             }
         });
         // The submissions precede the raft timer, because they may have to restart it.
-        run_when_drained(ctx, |bucket, _, task| bucket.serve_submissions(task));
+        run_when_drained(ctx, |bucket, ctx, task| {
+            while let Some(deferred) = bucket.turn.resume(task) {
+                bucket.start_deferred(deferred, ctx);
+            }
+            bucket.serve_submissions(task);
+            bucket.turn.end(task);
+        });
         let needs_ticks = |bucket: &Bucket| bucket.core.partitions.needs_raft_ticks();
         run_interval_while(ctx, RAFT_TICK, needs_ticks, |bucket, _| {
             bucket.core.tick_raft(bucket.now());
@@ -438,6 +448,36 @@ impl Handler<Execute> for Bucket {
     type Result = ();
 
     fn handle(&mut self, execute: Execute, ctx: &mut Context<Self>) {
+        match self.turn.admits() {
+            true => self.start(execute, ctx),
+            false => self.turn.defer(Deferred::Remote(execute)),
+        }
+    }
+}
+
+impl Bucket {
+    /// Starts a batch that has waited for its turn, unless it has been abandoned meanwhile.
+    #[cold]
+    fn start_deferred(&mut self, deferred: Deferred, ctx: &mut Context<Self>) {
+        let Submitted { batch, replies, slot } = match deferred {
+            Deferred::SameThread(submitted) => submitted,
+            Deferred::Remote(execute) => return self.start(execute, ctx),
+        };
+        let requester = Requester::SameThread(slot, Instant::now());
+        if !self.may_start(&requester) {
+            let replies = not_executed(&batch);
+            return requester.reply(batch, replies);
+        }
+        if let Some((batch, replies, requester)) =
+            self.start_quorum_reads(batch, replies, requester)
+        {
+            self.execute(batch, replies, requester);
+        }
+    }
+
+    /// Starts a batch from another thread or node.
+    #[inline]
+    fn start(&mut self, execute: Execute, ctx: &mut Context<Self>) {
         if execute.batch.len() == 1 && execute.batch.head(0).code == READ_LOG {
             return self.serve_archiver(execute, ctx);
         }
@@ -502,7 +542,12 @@ impl Bucket {
         // One batch's end time is the next one's start time, which saves a clock read per batch.
         let first = Instant::now();
         let mut begun = first;
-        for Submitted { batch, replies, slot } in submissions.drain(..) {
+        for submitted in submissions.drain(..) {
+            if !self.turn.admits() {
+                self.turn.defer(Deferred::SameThread(submitted));
+                continue;
+            }
+            let Submitted { batch, replies, slot } = submitted;
             if slot.period.get() < admitted {
                 let replies = not_executed(&batch);
                 Requester::SameThread(slot, begun).reply(batch, replies);

@@ -18,8 +18,10 @@ pub type OpenStore = fn(url: &str, may_create: bool) -> Result<Box<dyn Store>, A
 pub struct NodeEnv {
     /// Reads the wall clock and the monotonic clock.
     pub clock: fn() -> Now,
-    /// Reads the clock that measures how long writes take, in ns.
+    /// Reads the clock that measures how long the disk takes, in ns.
     pub stopwatch: fn() -> u64,
+    /// Reads the clock that measures how long commands take, in ns. It may advance in ticks of several ms.
+    pub coarse_stopwatch: fn() -> u64,
     /// Returns the CPU time of the calling thread in ms, if the platform reports it.
     pub thread_cpu_ms: fn() -> Option<u64>,
     /// Returns the process's CPU and memory usage, if the platform reports it.

@@ -201,8 +201,8 @@ impl SnapshotStore {
                     self.throttle.pause(begun)
                 };
                 ctx.run_later(rest, move |snapshot_store, _| {
-                    // If the snapshot was abandoned during the pause, this only lets the partition
-                    // send one extra piece ahead.
+                    // If the snapshot was abandoned during the pause, each acknowledgement only
+                    // lets the partition send one more piece ahead.
                     snapshot_store.notify(partition, FromSnapshotStore::Written);
                 });
             }

@@ -153,6 +153,6 @@ fn serve(options: &NodeOptions) -> Result<()> {
     let options = options.clone();
     run_nodes(config, &[id], Some(Box::new(move || load(&options))), |_, took| {
         // The cluster has formed, but a quorum is only certain once the partitions have leaders.
-        log::info!(target: "node", "node {id} is ready after {took} ms");
+        log::info!(target: "node", "node {id} has started after {took} ms");
     })
 }

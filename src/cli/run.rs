@@ -364,6 +364,7 @@ async fn launch(
         disk_space: quorate_sys::process::disk_space,
         occupied_bytes,
         stopwatch: quorate_sys::clock::nanos,
+        coarse_stopwatch: quorate_sys::clock::coarse_nanos,
         thread_cpu_ms: || ThreadClock::current().ms(),
         started,
         process_id: std::process::id(),

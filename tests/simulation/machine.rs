@@ -617,6 +617,7 @@ async fn serve(
         disk_space: |_| with_running(Machine::disk_space),
         occupied_bytes: |_| with_running(Machine::occupied_bytes),
         stopwatch: || with_running(Machine::read_stopwatch),
+        coarse_stopwatch: || with_running(Machine::read_stopwatch),
         thread_cpu_ms: || None,
         started: clock().wall,
         process_id: id.0.into(),

@@ -457,6 +457,8 @@ SealedPartitionsKeepOutcomes,
     SlowLogsAreWithheld,
     /// The followers do not all apply a slow entry at the same time.
     SlowEntriesAreAppliedInTurns,
+    /// A Bucket interrupts a queue or pipeline of slow commands, to log and answer the first ones.
+    TurnsAreBounded,
     /// The WAL writer syncs the records of a durable class.
     LogIsSynced,
     /// The WAL writer acknowledges the records of a durable class only after their sync has

@@ -381,11 +381,9 @@ pub fn timed<M: StateMachine, T>(
     run: impl FnOnce(&mut Tables) -> T,
 ) -> T {
     let is_timed = tables.timer.stopwatch.is_some() && M::access(op.head.code) == Access::Write;
-    let lap = if is_timed { tables.timer.start(M::is_heavy(op)) } else { None };
+    let lap = if is_timed { tables.timer.start() } else { None };
     let result = run(tables);
-    if let Some(lap) = lap {
-        tables.timer.stop(lap);
-    }
+    tables.timer.stop(lap);
     result
 }
 

@@ -47,7 +47,7 @@ mod succession;
 mod surveyor;
 mod tails;
 
-pub use self::batches::Executed;
+pub use self::batches::{Executed, TURN_NS};
 pub use self::comparison::ComparisonPace;
 pub use self::eviction::{Evictor, NodeConditions};
 pub use self::in_place::InPlace;

@@ -123,6 +123,8 @@ pub(crate) struct ProposedEntry {
     pub(crate) events: Vec<KeyEvent>,
     /// The end of the entry's writes in the undo log, or `None` if the tables do not contain them.
     pub(crate) executed: Option<Savepoint>,
+    /// The time in ns that the leader has taken to execute those writes.
+    pub(crate) write_ns: u64,
     /// The number of later mutations that were rejected instead of proposed. They count as resolved
     /// together with this entry, because mutations are counted in order.
     rejected: u64,
@@ -131,7 +133,7 @@ pub(crate) struct ProposedEntry {
 impl ProposedEntry {
     fn new(position: Position, completions: Completions, markers: Vec<OutcomeMarker>) -> Self {
         let (events, executed) = (Vec::new(), None);
-        ProposedEntry { position, completions, markers, events, executed, rejected: 0 }
+        ProposedEntry { position, completions, markers, events, executed, write_ns: 0, rejected: 0 }
     }
 
     /// Gives the entry's single operations an outcome other than a reply.
@@ -162,6 +164,8 @@ pub struct ProposalPipeline {
     events: Vec<KeyEvent>,
     /// The start of the open entry's writes in the undo log.
     savepoint: Savepoint,
+    /// The time in ns that these writes have taken, up to the last ready cycle.
+    write_ns: u64,
     /// Whether the undo log was too large in the last ready cycle. See `UNDO_BYTES_MAX`.
     is_undo_large: bool,
     /// Outcome markers to prepend to the next entry. They are retained until raft accepts an entry:
@@ -220,6 +224,7 @@ impl ProposalPipeline {
             completions: Completions::new(),
             events: Vec::new(),
             savepoint: Savepoint::default(),
+            write_ns: 0,
             is_undo_large: false,
             markers: Vec::new(),
             marker_ticks: 0,
@@ -563,10 +568,13 @@ impl ProposalPipeline {
     /// `tables` and returns its completions.
     pub(crate) fn propose_entry(&mut self, tables: &mut Tables, timestamp: Millis) -> Completions {
         self.is_undo_large = tables.undo.bytes() > limit(UNDO_BYTES_MAX, 1 << 10);
+        self.write_ns += tables.timer.take();
         if self.must_wait() {
             return Completions::new();
         }
         if self.writer.is_empty() {
+            // Writes that have changed nothing are not logged.
+            self.write_ns = 0;
             if self.markers_are_due() {
                 self.propose_markers(timestamp);
             }
@@ -582,6 +590,10 @@ impl ProposalPipeline {
         let events = std::mem::take(&mut self.events);
         self.batch = None;
         let transferee = self.transferee.take();
+        let write_ns = std::mem::take(&mut self.write_ns);
+        if enabled(Rule::SlowEntriesAreAppliedInTurns) {
+            self.group.expect_apply_time(write_ns / 1_000_000);
+        }
         let Some(position) = self.leads.then(|| self.group.propose(entry)).flatten() else {
             self.markers.append(&mut markers);
             if enabled(Rule::RejectedEntriesAreUndone) {
@@ -592,7 +604,7 @@ impl ProposalPipeline {
         self.savepoint = tables.undo.savepoint();
         let executed = tables.eventual().is_none().then_some(self.savepoint);
         let entry = ProposedEntry::new(position, completions, markers);
-        self.in_flight.push_back(ProposedEntry { events, executed, ..entry });
+        self.in_flight.push_back(ProposedEntry { events, executed, write_ns, ..entry });
         self.unresolved = Some(position);
         if let Some(transferee) = transferee {
             self.group.transfer(transferee);

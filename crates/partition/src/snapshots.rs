@@ -15,7 +15,8 @@
 //!
 //! A snapshot is due when the log is large, or when its replay would be slow. For example, 300 rounds of
 //! `SUNIONSTORE` and `DEL` log only 40 KB, but can take 6 s. The tables' [timer](quorate_store::tables::WriteTimer)
-//! provides that time.
+//! provides that time. Slow writes also delay the store's acknowledgements, so a snapshot that is overdue
+//! copies further ahead, in proportion to their time.
 
 use crate::local::LocalReplica;
 use crate::replica::Replica;
@@ -41,8 +42,12 @@ pub(crate) fn vacated_bytes_min() -> usize {
     quorate_base::rules::limit(64 << 20, 1 << 10).min(quorate_base::meter::grant())
 }
 
-/// The maximum number of chunks that are copied but not yet written.
-pub(crate) const PIECES_MAX: u32 = 3;
+/// The maximum number of chunks that are copied but not yet written, unless the snapshot is overdue.
+pub(crate) const PIECES_MAX: usize = 3;
+
+/// The time of writes, in ns, for which an overdue snapshot copies one chunk more. That is about as long as
+/// copying the chunk takes, so the snapshot gets up to half of the thread's time.
+const WRITE_NS_PER_PIECE: u64 = 4_000_000;
 
 /// The ratio of log size to live data at which a snapshot is taken, regardless of the configured
 /// log limit. The log must also have at least `IDLE_LOG_MIN` bytes, and such snapshots are at least
@@ -186,7 +191,7 @@ pub struct ReceivedSnapshot<M> {
 struct SnapshotInProgress {
     meta: SnapshotMeta,
     /// The number of chunks that are not written yet.
-    unwritten: u32,
+    unwritten: usize,
     /// Whether all chunks have been copied.
     copied: bool,
     is_keyless: bool,
@@ -195,6 +200,8 @@ struct SnapshotInProgress {
     since: u64,
     /// The replica's [`LocalReplica::replay_ns`] at the start.
     replay_ns: u64,
+    /// The value of that time up to which the copying has kept pace. See [`WRITE_NS_PER_PIECE`].
+    paced_ns: u64,
 }
 
 /// The snapshot state of one partition.
@@ -249,9 +256,8 @@ fn token(meta: &SnapshotMeta) -> Bytes {
 
 impl<M: StateMachine> Snapshots<M> {
     /// Counts an applied entry of this size, and the time of its writes, towards the next snapshot.
-    pub(crate) fn applied(&mut self, local: &mut LocalReplica<M>, bytes: usize) {
+    pub(crate) fn applied(&mut self, local: &mut LocalReplica<M>, bytes: usize, nanos: u64) {
         self.since += bytes as u64 + ENTRY_OVERHEAD;
-        let nanos = local.replica.tables_mut().timer.take();
         local.replay_ns = local.replay_ns.saturating_add(nanos).saturating_add(ENTRY_NS);
     }
 
@@ -426,6 +432,7 @@ impl<M: StateMachine> Snapshots<M> {
             is_keyless,
             since,
             replay_ns,
+            paced_ns: replay_ns,
         });
     }
 
@@ -434,8 +441,17 @@ impl<M: StateMachine> Snapshots<M> {
         let is_overdue = self.replay_reaches(local, 125);
         // The store may acknowledge a chunk of a snapshot that has been abandoned.
         let Some(making) = &mut self.in_progress else { return };
+        if !is_overdue {
+            making.paced_ns = local.replay_ns;
+        }
+        let affordable = quorate_base::meter::grant() / (PIECE_BYTES + BACKLOG_BYTES_MAX);
         // The first chunk is small, so its acknowledgement fills the pipeline with several more.
-        while !making.copied && making.unwritten < PIECES_MAX {
+        while !making.copied && making.unwritten < PIECES_MAX + affordable {
+            if making.paced_ns + WRITE_NS_PER_PIECE <= local.replay_ns {
+                making.paced_ns += WRITE_NS_PER_PIECE;
+            } else if making.unwritten >= PIECES_MAX {
+                break;
+            }
             let backlog = local.replica.tables().keyspace.copy_backlog(CopyPurpose::Snapshot);
             let is_urgent = is_overdue || backlog > BACKLOG_BYTES_MAX;
             let budget = PIECE_BYTES + if is_urgent { BACKLOG_BYTES_MAX } else { backlog };

@@ -11,6 +11,11 @@ const MONOTONIC: libc::clockid_t = libc::CLOCK_BOOTTIME;
 #[cfg(not(target_os = "linux"))]
 const MONOTONIC: libc::clockid_t = libc::CLOCK_MONOTONIC;
 
+#[cfg(target_os = "linux")]
+const COARSE: libc::clockid_t = libc::CLOCK_MONOTONIC_COARSE;
+#[cfg(not(target_os = "linux"))]
+const COARSE: libc::clockid_t = libc::CLOCK_MONOTONIC;
+
 /// Returns the wall clock, or 0 if it is set to a time before 1970.
 pub fn wall_clock() -> Millis {
     Millis(read(libc::CLOCK_REALTIME))
@@ -24,9 +29,20 @@ pub fn clocks() -> Now {
 
 /// Returns a monotonic time in nanoseconds, for measuring short work. It may stop during a suspend.
 pub fn nanos() -> u64 {
+    read_nanos(libc::CLOCK_MONOTONIC)
+}
+
+/// Returns the time of [`nanos`] at the kernel's last tick, which is 1 to 10 ms long. That clock is several
+/// times faster to read.
+pub fn coarse_nanos() -> u64 {
+    read_nanos(COARSE)
+}
+
+#[inline]
+fn read_nanos(clock: libc::clockid_t) -> u64 {
     let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
     // SAFETY: the call writes only to `time`.
-    unsafe { libc::clock_gettime(libc::CLOCK_MONOTONIC, &raw mut time) };
+    unsafe { libc::clock_gettime(clock, &raw mut time) };
     time.tv_sec as u64 * 1_000_000_000 + time.tv_nsec as u64
 }
 

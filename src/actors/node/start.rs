@@ -508,7 +508,7 @@ impl StartupContext {
         for partition in in_memory.keys().copied().filter(is_here) {
             core.place(Partition::new(partition, id, incarnation, hasher));
         }
-        core.maintenance.stopwatch = Some(self.env.stopwatch);
+        core.maintenance.stopwatch = Some(self.env.coarse_stopwatch);
         core.maintenance.set_thresholds(&mut core.partitions, self.setup.settings.collections());
         // With a new disk, the groups stay paused until the cluster is formed, because the disk may
         // replace a lost one. A node without peers need not wait.

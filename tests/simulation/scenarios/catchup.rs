@@ -291,6 +291,57 @@ fn small_log_that_is_slow_to_replay_causes_a_snapshot() {
     });
 }
 
+/// `DELEX` hashes its value, and `XADD` can scan a stream, but both look as light as `INCR`.
+#[test]
+fn every_kind_of_write_counts_towards_the_replay() {
+    Setup::new().with("partitions: 1").run(|cluster| {
+        cluster.set_write_time(seconds(5));
+        assert_eq!(cluster.call(1, "INCR counter"), "1");
+        cluster.wait_idle();
+        cluster.set_write_time(ms(0));
+        cluster.advance(seconds(1));
+        assert_eq!([1, 2, 3].map(|id| cluster.files(id, ".snapshot").len()), [1; 3]);
+    });
+}
+
+/// Sends nine slow commands to a node at once, and checks that no single entry holds them all.
+fn slow_commands_are_logged_separately(node: u16, connections: usize) {
+    Setup::new().with("partitions: 1").detects(Rule::TurnsAreBounded).run(move |cluster| {
+        let applied = || cluster.replicas(1)[0]["applied"].as_u64().unwrap();
+        let mut clients = Vec::from_iter((0..connections).map(|_| cluster.connect(node)));
+        clients.iter_mut().for_each(|client| drop(client.call("PING")));
+        cluster.advance(ms(300));
+        let before = applied();
+        cluster.set_write_time(ms(200));
+        cluster.pause(1);
+        (0..9).for_each(|turn| clients[turn % connections].send("INCR counter"));
+        cluster.advance(ms(50));
+        cluster.resume(1);
+        let replies =
+            (0..9).filter_map(|turn| clients[turn % connections].reply_within(seconds(1)));
+        assert_eq!(replies.count(), 9);
+        cluster.set_write_time(ms(0));
+        cluster.advance(ms(300));
+        assert!(applied() >= before + 5, "the commands share {} entries", applied() - before);
+        assert_eq!(cluster.call(node, "INCR counter"), "10");
+    });
+}
+
+#[test]
+fn slow_commands_of_many_clients_are_logged_separately() {
+    slow_commands_are_logged_separately(1, 9);
+}
+
+#[test]
+fn slow_commands_from_another_node_are_logged_separately() {
+    slow_commands_are_logged_separately(2, 9);
+}
+
+#[test]
+fn slow_commands_of_one_pipeline_are_logged_separately() {
+    slow_commands_are_logged_separately(1, 1);
+}
+
 #[test]
 fn follower_that_has_missed_a_slow_log_gets_a_snapshot_instead() {
     Setup::new().with("partitions: 1").detects(Rule::SlowLogsAreWithheld).run(|cluster| {

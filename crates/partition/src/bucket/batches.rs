@@ -28,6 +28,10 @@ pub(crate) const REPLY_BYTES_MAX: usize = 1 << 20;
 /// milliseconds in which no other client is served.
 const BATCH_COST_MAX: usize = 1 << 24;
 
+/// The time in ns after which a Bucket interrupts its commands to log and answer them. A batch also stops
+/// early once the writes of the open entry have taken that long, because some commands' cost is not known.
+pub const TURN_NS: u64 = 100_000_000;
+
 /// The result of submitting a batch.
 #[derive(Debug)]
 pub enum Executed {
@@ -186,7 +190,15 @@ impl<M: StateMachine> Bucket<M> {
                 let touched = partition.has_ready();
                 match took {
                     ExecuteStatus::Done => {}
-                    ExecuteStatus::Held => run.holes += 1,
+                    ExecuteStatus::Held => {
+                        run.holes += 1;
+                        if partition.replica().tables().timer.nanos() >= TURN_NS
+                            && M::is_metered(op.head.code)
+                            && enabled(Rule::TurnsAreBounded)
+                        {
+                            run.cost = usize::MAX;
+                        }
+                    }
                     ExecuteStatus::Proposed => run.expect_reply::<M>(partition, op),
                     ExecuteStatus::Blocked(lock_requests) => {
                         run.expect_reply::<M>(partition, op);

@@ -78,10 +78,6 @@ impl<M: StateMachine> Partition<M> {
             false => self.local.replica.last_timestamp(),
         };
         let pipeline = self.local.kind.logged();
-        let took_ms = self.local.replica.tables_mut().timer.take_heavy_ms();
-        if enabled(Rule::SlowEntriesAreAppliedInTurns) {
-            pipeline.group_mut().expect_apply_time(took_ms);
-        }
         let unproposed = pipeline.propose_entry(self.local.replica.tables_mut(), timestamp);
         if !unproposed.is_empty() {
             self.reject_unproposed(unproposed, now, effects, turn);
@@ -224,9 +220,17 @@ impl<M: StateMachine> Partition<M> {
                 replica.tables_mut().commit(savepoint);
                 replica.apply_executed_entry(data, results)
             }
-            None => replica.apply_entry(data, own.is_some(), results),
+            None => {
+                // One measurement for the entry is cheaper than one for each of its writes.
+                let lap = replica.tables_mut().timer.start();
+                let applied = replica.apply_entry(data, own.is_some(), results);
+                replica.tables_mut().timer.stop(lap);
+                applied
+            }
         };
-        self.snapshots.applied(&mut self.local, data.len());
+        let executed_ns = own.filter(|own| own.executed.is_some()).map_or(0, |own| own.write_ns);
+        let write_ns = executed_ns + replica.tables_mut().timer.take();
+        self.snapshots.applied(&mut self.local, data.len(), write_ns);
         self.local.tail.push(self.local.position_at(*index, *term), data);
         applied
             .map_err(|damaged| format!("partition {}, entry {index}: {damaged}", self.local.id))

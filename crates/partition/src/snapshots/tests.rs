@@ -17,6 +17,7 @@ use quorate_consensus::{
     Group, GroupConfig, Members, OutgoingSnapshot, Recovered, ReplicaId, SnapshotMeta,
 };
 use quorate_store::tables::KeyHasher;
+use std::cell::Cell;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
@@ -194,7 +195,7 @@ impl Nodes {
         let mut bytes = Vec::new();
         loop {
             let waiting = self.nodes[node].orders.len();
-            assert!(waiting <= PIECES_MAX as usize + 1, "{waiting} pieces wait");
+            assert!(waiting <= PIECES_MAX + 1, "{waiting} pieces wait");
             match self.nodes[node].orders.pop_front() {
                 Some(ToSnapshotStore::Piece { bytes: piece, .. }) => {
                     assert!(piece.len() < 1 << 20, "a piece of {} bytes", piece.len());
@@ -227,6 +228,26 @@ impl Nodes {
         }
         panic!("nothing is sent");
     }
+}
+
+/// The store's acknowledgements wait behind slow writes. Three chunks for each would take too long.
+#[test]
+fn overdue_snapshot_keeps_pace_with_slow_writes() {
+    thread_local!(static NOW_NS: Cell<u64> = const { Cell::new(0) });
+    let mut nodes = Nodes::new(1);
+    let value = "x".repeat(100_000);
+    (0..200).for_each(|number| nodes.set(number, &value));
+    // From now on, each write takes a second.
+    nodes.nodes[0].bucket.maintenance.stopwatch =
+        Some(|| NOW_NS.replace(NOW_NS.get() + 1_000_000_000));
+    let now = nodes.now();
+    let Node { bucket, out, .. } = &mut nodes.nodes[0];
+    bucket.tick(now, out);
+    (0..5).for_each(|_| nodes.set(0, "slow"));
+    nodes.deliver_event(0, FromSnapshotStore::Begin);
+    nodes.set(0, "slow");
+    nodes.deliver_event(0, FromSnapshotStore::Written);
+    assert!(matches!(nodes.nodes[0].orders.back(), Some(ToSnapshotStore::End)));
 }
 
 #[test]
