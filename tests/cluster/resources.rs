@@ -20,8 +20,7 @@ fn closed_or_blocked_log_output_does_not_stop_a_node() {
     const DROPPED: &str = "quorate_log_lines_dropped_total";
     let mut cluster = Cluster::new(3);
     let file = cluster.yaml(cluster.name(), crate::harness::PARTITIONS);
-    // Trace level logs every raft message, so writes fill any pipe. Idle groups send nothing.
-    cluster.write("cluster.yaml", &(file + "log: { level: trace }\n"));
+    cluster.write("cluster.yaml", &(file + "log: { level: debug }\n"));
     cluster.spawn_customised(1, |command| {
         command.stderr(Stdio::piped());
     });
@@ -35,11 +34,15 @@ fn closed_or_blocked_log_output_does_not_stop_a_node() {
     cluster.kill(3);
     let mut clients = [1, 2].map(|id| cluster.connect(id));
     let key = cluster.key_on(3, "key");
-    for id in [1, 2] {
+    // Closing a socket with an unread reply resets the connection, which the node logs. Its queue
+    // holds 4,096 lines, and the pipe about 1,000.
+    for (id, resets) in [(1, 6_000), (2, 10)] {
+        for _ in 0..resets {
+            let mut stream = dial(cluster.ports(id).client);
+            stream.write_all(b"PING\r\n").unwrap();
+            stream.peek(&mut [0]).unwrap();
+        }
         eventually(&format!("node {id} has dropped lines"), TIMEOUT, || {
-            for _ in 0..50 {
-                clients.iter_mut().for_each(|client| drop(client.call(&format!("SET {key} 0"))));
-            }
             let ended = cluster.process(id).exit_status();
             assert!(ended.is_none(), "node {id} exited: {ended:?}");
             metric(&cluster, id, DROPPED).filter(|dropped| *dropped > 0)

@@ -314,7 +314,8 @@ fn slow_commands_are_logged_separately(node: u16, connections: usize) {
         let before = applied();
         cluster.set_write_time(ms(200));
         cluster.pause(1);
-        (0..9).for_each(|turn| clients[turn % connections].send("INCR counter"));
+        let pipeline = vec!["INCR counter"; 9 / connections];
+        clients.iter_mut().for_each(|client| client.send_all(&pipeline));
         cluster.advance(ms(50));
         cluster.resume(1);
         let replies =
