@@ -26,8 +26,8 @@ use tonic::transport::Endpoint;
 
 use keys::{Distribution, StreamRng};
 use kv::Kv;
-use operations::{Audit, CONFLICTS_MAX, Operation, Operations, Preset, modified, transferred};
-use requests::Workload;
+use operations::{Audit, CONFLICTS_MAX, Operation, Operations, modified, transferred};
+use requests::{Preset, Workload};
 use schedule::{Rate, Schedule};
 use stats::LoadStats;
 

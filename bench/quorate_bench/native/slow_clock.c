@@ -27,7 +27,7 @@ static uint64_t nanoseconds(const struct timespec *time) {
 }
 
 static void slow_down(int signal) {
-    const clockid_t clocks[] = {CLOCK_REALTIME, CLOCK_MONOTONIC, CLOCK_BOOTTIME};
+    const clockid_t clocks[] = {CLOCK_REALTIME, CLOCK_MONOTONIC, CLOCK_MONOTONIC_COARSE, CLOCK_BOOTTIME};
     for (size_t i = 0; i < sizeof clocks / sizeof *clocks; i++) {
         struct timespec now;
         syscall(SYS_clock_gettime, clocks[i], &now);
