@@ -14,9 +14,9 @@ report       ratios with their spread, as a table and as CSV
 workloads    runs the standard workloads, with or without a node failure
 performance  measures the manual's performance page
 results      turns those measurements into tables and charts
+ratios       adds the results of the suites leader and commands to them
 plots        SVG charts
 hosts        runs a cluster and its load on other hosts, over ssh
-chart        draws the README's chart from the CSV files
 resp         a minimal client for the Redis protocol
 system       errors, subprocesses and polling
 """

@@ -7,7 +7,7 @@ import signal
 import sys
 from pathlib import Path
 
-from . import chart, hosts, performance, programs
+from . import hosts, performance, programs
 from .report import Report
 from .servers import Fleet
 from .suite import Bench, Versus, names, numbers, positive
@@ -46,7 +46,7 @@ def build_parser():
             formatter_class=argparse.RawDescriptionHelpFormatter)
         subparser.set_defaults(suite=suite, run=getattr(module, "run", run_sections))
         add_options(subparser.add_argument, name, suite)
-    for module in (performance, hosts, chart):
+    for module in (performance, hosts):
         module.add_subcommand(subparsers)
     return parser
 
@@ -89,7 +89,7 @@ def run_sections(options, build):
     """Runs a suite and returns the exit status. A failed section does not stop the others."""
     against = None
     if options.against or options.calibrate:
-        against = programs.locate(options.against or "redis-server")
+        against = programs.locate(options.against) if options.against else programs.redis()
     sections, skipped = select_sections(options.suite, options.only, against)
     for reason in skipped:
         print(f"skipped: {reason}")
@@ -105,7 +105,7 @@ def run_sections(options, build):
         try:
             peer = against
             if section.versus is Versus.REDIS:
-                peer = against or programs.locate("redis-server")
+                peer = against or programs.redis()
             # Goals are defined for a section's default comparison only.
             is_default = not peer or (section.versus is Versus.REDIS and not peer.is_quorate)
             report.begin(section.name, section.title, ours, peer, is_default and ours.is_quorate)

@@ -1,8 +1,9 @@
 """Measures the manual's performance page: Quorate beside Redis, Valkey and etcd.
 
 Runs the YCSB and bank workloads, fixed arrival rates and node failures on this machine, and writes
-CSV files, charts and results.md. The default run takes about ten minutes. All data is in TMPDIR,
-which must be on a real disk. docs/performance/overview.md describes the method.
+CSV files, charts and results.md. The page also shows leader.csv and commands.csv from the same
+directory. The default run takes about ten minutes. All data is in TMPDIR, which must be on a real
+disk. docs/performance/overview.md describes the method.
 """
 
 import argparse

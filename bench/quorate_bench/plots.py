@@ -19,6 +19,12 @@ def milliseconds(microseconds):
     return f"{value:,.{0 if value >= 10 else 1 if value >= 1 else 2}f} ms"
 
 
+def table(header, rows):
+    """Returns the lines of a Markdown table."""
+    rows = [header, ["---"] * len(header), *rows]
+    return [*(f"| {' | '.join(row)} |" for row in rows), ""]
+
+
 def text(x, y, content, attributes=""):
     return f'<text x="{x:.0f}" y="{y:.0f}" {attributes}>{escape(content)}</text>'
 

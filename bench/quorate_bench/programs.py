@@ -56,6 +56,11 @@ def quorate(path):
     return program
 
 
+def redis():
+    """Returns Redis 8 if it is installed as redis-server-8, or else redis-server."""
+    return locate(find_server("redis") or "redis-server")
+
+
 def etcd():
     """Returns the etcd on PATH."""
     if not shutil.which("etcd"):

@@ -49,14 +49,15 @@ class Report:
 
     def __init__(self, path, settings=""):
         self.path = path
-        self.conditions = {"cores": len(os.sched_getaffinity(0)), "settings": settings}
+        self.settings = settings
         self.rows = []
         self.labels = {}
         self.checks_goals = True
 
     def begin(self, section, title, binary, peer, checks_goals):
         """Starts a section. `peer` is the program on the other side of its ratios, if any."""
-        self.labels = {"section": section, "binary": str(binary), "peer": ""}
+        self.labels = {"section": section, "binary": str(binary), "peer": "",
+                       "cores": len(os.sched_getaffinity(0)), "settings": self.settings}
         self.checks_goals = checks_goals
         print(f"\n{section}: {title}\n  ours:   {binary}", flush=True)
         if peer:
@@ -65,6 +66,10 @@ class Report:
     def set_peer(self, peer):
         self.labels["peer"] = str(peer)
         print(f"  theirs: {peer}", flush=True)
+
+    def add_settings(self, settings):
+        """Records further settings for the rows of the current section."""
+        self.labels["settings"] += f" {settings}"
 
     def add(self, case, metric, unit, ours, theirs=None, goal=None):
         """Adds a row from one figure per round and side. Without `theirs` it has no ratio."""
@@ -79,7 +84,7 @@ class Report:
                     f"{' / '.join(map(_number, medians))} {unit}")
         row = {**self.labels, "case": case, "metric": metric, "min": f"{low:.4f}",
                "max": f"{high:.4f}", "goal": goal or "", "outcome": outcome,
-               "ours": f"{medians[0]:.3f}", "unit": unit, **self.conditions}
+               "ours": f"{medians[0]:.3f}", "unit": unit}
         if theirs is not None:
             row.update(ratio=f"{median:.4f}", theirs=f"{medians[1]:.3f}")
         self.rows.append(row)

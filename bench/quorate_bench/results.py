@@ -1,11 +1,11 @@
-"""Turns the files that workloads.Measurements saved into charts and results.md."""
+"""Turns saved measurements into charts and results.md."""
 
 import csv
 import json
 import statistics
 
-from . import plots
-from .plots import milliseconds
+from . import plots, ratios
+from .plots import milliseconds, table
 from .workloads import FAULT_AFTER, FAULTS, WORKLOADS
 
 # A system has not sustained a rate if it completed less than this share of the arrivals.
@@ -14,12 +14,16 @@ FAILED = ["errors", "unknown", "unsent"]
 
 
 def write(directory):
-    """Writes the charts of the measured sections and results.md, and deletes other old charts."""
+    """Writes results.md and the charts of the measured sections, and deletes other old charts.
+
+    The page also has the ratios of `leader.csv` and `commands.csv`, if the directory has these files.
+    """
     conditions = json.loads((directory / "conditions.json").read_text())
     runs, seconds = _read(directory / "runs.csv"), _read(directory / "seconds.csv")
-    lines = ["<!-- Written by bench/run from runs.csv and seconds.csv. Do not edit. -->", "",
+    lines = ["<!-- Written by bench/run from the CSV files in this directory. Do not edit. -->", "",
              conditions["machines"], "",
-             *_table(["System", "Version and set-up"], conditions["systems"].items())]
+             *table(["System", "Version and set-up"], conditions["systems"].items()),
+             *ratios.describe(directory)]
     for section, describe in [("throughput", _throughput), ("latency", _latency),
                               ("failover", _failover)]:
         chart = directory / f"{section}.svg"
@@ -28,7 +32,7 @@ def write(directory):
             picture, text = describe(runs[section], seconds.get(section), conditions)
             chart.write_text(picture, encoding="utf-8")
             lines += text
-    lines.append("The measurements are in [runs.csv](runs.csv) and [seconds.csv](seconds.csv).")
+    lines.append("The runs of these workloads are in [runs.csv](runs.csv) and [seconds.csv](seconds.csv).")
     (directory / "results.md").write_text("\n".join(lines) + "\n", encoding="utf-8")
     print(f"the results are in {directory}")
 
@@ -45,11 +49,6 @@ def _read(path):
 
 def _title(quantity, conditions):
     return f"{quantity}. Quorate: {conditions['configuration']}"
-
-
-def _table(header, rows):
-    rows = [header, ["---"] * len(header), *rows]
-    return [*(f"| {' | '.join(row)} |" for row in rows), ""]
 
 
 def _median(runs, name):
@@ -79,10 +78,10 @@ def _throughput(cases, _seconds, conditions):
         WORKLOADS[case]: {system: _rates(runs) for system, runs in systems.items()}
         for case, systems in cases.items()})
     header = ["Workload", *conditions["systems"]]
-    lines = ["### Throughput", "",
+    lines = ["### YCSB and transfers", "",
              "![Operations per second of each system, for each workload](throughput.svg)", "",
              f"Successful operations per second, on {conditions['keys']:,} YCSB records. {note}", "",
-             *_table(header, ([case, *map(cell, systems.values())] for case, systems in cases.items()))]
+             *table(header, ([case, *map(cell, systems.values())] for case, systems in cases.items()))]
     bank = [run for runs in cases.get("bank", {}).values() for run in runs]
     if bank:
         held = sum(run["invariant_holds"] == "True" for run in bank)
@@ -113,7 +112,7 @@ def _latency(cases, _seconds, conditions):
     return picture, ["### Latency", "",
                      "![Median and 99th percentile of latency at each rate](latency.svg)", "",
                      f"p50 / p99. {note}", "",
-                     *_table(["Operations per second", *conditions["systems"]], rows)]
+                     *table(["Operations per second", *conditions["systems"]], rows)]
 
 
 def _failover(cases, seconds, conditions):
@@ -141,4 +140,4 @@ def _failover(cases, seconds, conditions):
     header = ["Node", "System", "Longest wait", "Errors", "Unknown outcomes", "Unsent"]
     return picture, ["### A node fails", "",
                      "![Successful operations in each second, while a node fails](failover.svg)", "",
-                     f"{note} The table lists every run.", "", *_table(header, rows)]
+                     f"{note} The table lists every run.", "", *table(header, rows)]

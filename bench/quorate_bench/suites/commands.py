@@ -18,6 +18,7 @@ from ..servers import SYNCED
 from ..suite import Suite, Versus
 from ..system import Failure
 
+REQUESTS = Path(__file__).with_suffix(".txt")
 PIPELINE = 100
 REQUESTS_MAX = 1000  # between two readings of the CPU time
 DATA_CATEGORIES = {b"@" + name for name in
@@ -73,6 +74,9 @@ class Shape:
     keys: int
     elements: int
 
+    def fits(self, row):
+        return self == SMALL or not row.is_small
+
     def filling(self, kind, key):
         """Returns the commands that create a key."""
         first = self.elements // 2 * kind.endswith("2")
@@ -95,6 +99,9 @@ class Shape:
                 for at in range(0, len(members), 1000)]
 
 
+SMALL, LARGE = Shape(keys=REQUESTS_MAX, elements=10), Shape(keys=1, elements=100_000)
+
+
 class Driver:
     """A connection to one server, which keeps an unchanged copy of every key in table 2."""
 
@@ -112,11 +119,12 @@ class Driver:
                 if error := re.search(rb"\r\n-(\w{3,} [^\r]*)", replies[:4096]):
                     raise Failure(f"{self.server.program} replied {error[1].decode()!r} to {commands[first][:80]!r}")
 
-    def reset(self, kinds):
-        """Leaves table 0 with only the keys of these kinds, as they were first filled."""
+    def reset(self, row):
+        """Leaves table 0 with only the keys that a row uses, as they were first filled."""
         def keys(of):
             return [(kind, f"{kind}:{number}") for kind in of for number in range(self.shape.keys)]
 
+        kinds = row.keys | ({"set"} if "{dump}" in row.request or not row.keys else set())
         commands = [("SELECT", 1), ("FLUSHDB", "SYNC"), ("SELECT", 0), ("FLUSHDB", "SYNC"), ("SELECT", 2)]
         for kind, key in keys(kinds - self.filled):
             commands += self.shape.filling(kind, key)
@@ -168,18 +176,18 @@ def choose_count(driver, row):
     return count
 
 
-def compare(bench, shape, is_small):
-    rows, skipped = parse(Path(__file__).with_suffix(".txt").read_text())
+def compare(bench, shape):
+    rows, skipped = parse(REQUESTS.read_text())
     servers, ratios = bench.pair(SYNCED), {}
     with ExitStack() as stack:
         drivers = [Driver(server, stack.enter_context(Client(server.port)), shape) for server in servers]
         if bench.ours.is_quorate and (names := missing(drivers[0].client.call("COMMAND"), rows, skipped)):
             raise Failure(f"commands.txt has no request for {', '.join(names)}")
         for row in rows:
-            if row.is_small and not is_small or row.name not in (bench.options.commands or [row.name]):
+            if not shape.fits(row) or row.name not in (bench.options.commands or [row.name]):
                 continue
             for driver in drivers:
-                driver.reset(row.keys | ({"set"} if "{dump}" in row.request or not row.keys else set()))
+                driver.reset(row)
             count = min(choose_count(driver, row) for driver in drivers)
             sides = bench.interleave(*[partial(driver.measure, row, count, bench.options.seconds)
                                        for driver in drivers])
@@ -194,10 +202,10 @@ def compare(bench, shape, is_small):
 @suite.section(Versus.REDIS)
 def small(bench):
     """1,000 keys with 10 elements each, in pipelines of 100."""
-    compare(bench, Shape(keys=REQUESTS_MAX, elements=10), is_small=True)
+    compare(bench, SMALL)
 
 
 @suite.section(Versus.REDIS)
 def large(bench):
     """One key with 100,000 elements, in pipelines of up to 100."""
-    compare(bench, Shape(keys=1, elements=100_000), is_small=False)
+    compare(bench, LARGE)

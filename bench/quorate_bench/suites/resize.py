@@ -186,7 +186,7 @@ def clients(bench):
     panels = {"Operations per second": [row["ok"] for row in rows],
               "p99 latency in ms": [row["p99_us"] / 1000 for row in rows]}
     note = (f"{options.mib:,} MiB in three synced replicas of {options.partitions} partitions, at half "
-            f"of the peak load. All processes share {bench.report.conditions['cores']} cores.")
+            f"of the peak load. All processes share {bench.report.labels['cores']} cores.")
     marks = {name: times[name] for name in ("3 to 6 nodes", "6 to 3 nodes")} | {"done": three}
     options.svg.write_text(plots.curves("A cluster grows and shrinks under load", note, panels, marks))
 
