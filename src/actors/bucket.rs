@@ -448,7 +448,7 @@ impl Handler<Execute> for Bucket {
     type Result = ();
 
     fn handle(&mut self, execute: Execute, ctx: &mut Context<Self>) {
-        match self.turn.admits() {
+        match self.turn.admits() || turn::skips_queue(&execute.batch) {
             true => self.start(execute, ctx),
             false => self.turn.defer(Deferred::Remote(execute)),
         }

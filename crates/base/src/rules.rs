@@ -459,6 +459,8 @@ SealedPartitionsKeepOutcomes,
     SlowEntriesAreAppliedInTurns,
     /// A Bucket interrupts a queue or pipeline of slow commands, to log and answer the first ones.
     TurnsAreBounded,
+    /// Catalog reads and `SCRIPT KILL` do not wait behind the rest of that queue.
+    ControlBatchesSkipTheQueue,
     /// The WAL writer syncs the records of a durable class.
     LogIsSynced,
     /// The WAL writer acknowledges the records of a durable class only after their sync has

@@ -164,6 +164,9 @@ pub struct CatalogReply {
 /// The version of a catalog that has never stored libraries.
 pub const NO_LIBRARIES: Sha = Sha([0; DIGEST_BYTES]);
 
+/// The operation of every query that does not change the catalog.
+pub const READ_CATALOG: quorate_batch::OpCode = codes::READ_CATALOG;
+
 impl CatalogQuery<'_> {
     /// Returns whether the request may be resent after an unknown outcome. A second flush
     /// could undo a change that another client made after the first.

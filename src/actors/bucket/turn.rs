@@ -8,6 +8,9 @@
 use crate::actors::messages::execute::Execute;
 use crate::actors::submission::Submitted;
 use quorate_base::rules::{Rule, enabled, limit};
+use quorate_batch::Batch;
+use quorate_commands::catalog::READ_CATALOG;
+use quorate_commands::scripts::{KILL, REVOKE};
 use quorate_partition::bucket::TURN_NS;
 use quorate_store::tables::Stopwatch;
 use std::collections::VecDeque;
@@ -24,6 +27,16 @@ const REST: Duration = Duration::from_millis(1);
 pub(super) enum Deferred {
     SameThread(Submitted),
     Remote(Execute),
+}
+
+/// Returns whether a batch runs at once, even if earlier ones are deferred. These batches are short and change
+/// no data, and their senders give up within seconds. For example, a node needs catalog reads to keep
+/// accepting logins.
+#[cold]
+pub(super) fn skips_queue(batch: &Batch) -> bool {
+    batch.len() == 1
+        && [READ_CATALOG, KILL, REVOKE].contains(&batch.head(0).code)
+        && enabled(Rule::ControlBatchesSkipTheQueue)
 }
 
 /// The current turn, and the batches that did not fit into it.

@@ -343,6 +343,25 @@ fn slow_commands_of_one_pipeline_are_logged_separately() {
     slow_commands_are_logged_separately(1, 1);
 }
 
+/// Each turn runs one command and then rests for at least 1 ms, so the backlog lasts over 150 ms.
+#[test]
+fn catalog_is_read_during_a_backlog_of_slow_commands() {
+    Setup::new().with("partitions: 1").detects(Rule::ControlBatchesSkipTheQueue).run(|cluster| {
+        let mut clients = Vec::from_iter((0..150).map(|_| cluster.connect(1)));
+        let mut other = cluster.connect(2);
+        clients.iter_mut().chain([&mut other]).for_each(|client| drop(client.call("PING")));
+        cluster.pause(1);
+        clients.iter_mut().for_each(|client| client.send("GET key"));
+        cluster.advance(ms(20));
+        cluster.set_write_time(ms(200));
+        cluster.resume(1);
+        cluster.advance(ms(20));
+        other.send(&format!("SCRIPT EXISTS {}", "0".repeat(40)));
+        assert!(other.reply_within(ms(50)).is_some(), "the catalog read waits for the backlog");
+        cluster.set_write_time(ms(0));
+    });
+}
+
 #[test]
 fn follower_that_has_missed_a_slow_log_gets_a_snapshot_instead() {
     Setup::new().with("partitions: 1").detects(Rule::SlowLogsAreWithheld).run(|cluster| {
