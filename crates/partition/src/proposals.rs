@@ -123,7 +123,7 @@ pub(crate) struct ProposedEntry {
     pub(crate) events: Vec<KeyEvent>,
     /// The end of the entry's writes in the undo log, or `None` if the tables do not contain them.
     pub(crate) executed: Option<Savepoint>,
-    /// The time in ns that the leader has taken to execute those writes.
+    /// The leader's execution time for the entry, in ns. It estimates the entry's replay time.
     pub(crate) write_ns: u64,
     /// The number of later mutations that were rejected instead of proposed. They count as resolved
     /// together with this entry, because mutations are counted in order.

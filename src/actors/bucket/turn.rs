@@ -46,7 +46,7 @@ pub(super) struct Turn {
     /// The stopwatch's reading at which the turn is over, once it has had a batch.
     end: Option<u64>,
     rest: Option<Pin<Box<Sleep>>>,
-    /// The batches in order of arrival. Their senders limit their number, as they do for the mailbox.
+    /// The batches in order of arrival. An abandoned batch stays here until its turn comes.
     deferred: VecDeque<Deferred>,
 }
 
