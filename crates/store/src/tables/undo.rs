@@ -86,6 +86,8 @@ enum UndoRecord {
         table: TableIndex,
         hash: u64,
         state: KeyPart,
+        /// The memory usage of `state` when it was recorded, so that a commit need not compute it again.
+        state_bytes: u32,
     },
     /// The table was cleared. The keyspace holds its contents under the record's position, because
     /// a snapshot may still be copying them.
@@ -173,7 +175,7 @@ impl UndoLog {
     /// Records that an absent key is inserted.
     #[inline(never)]
     pub(super) fn inserted(&mut self, table: TableIndex, hash: u64, name: &[u8]) {
-        self.push(UndoRecord::Key { table, hash, state: KeyPart::Absent(name.into()) });
+        self.push(UndoRecord::key(table, hash, KeyPart::Absent(name.into())));
     }
 
     /// Keeps an item that has been replaced or removed, or returns it if no undo needs it.
@@ -185,7 +187,7 @@ impl UndoLog {
             self.outlives_original(earlier);
             return Some(item);
         }
-        self.push(UndoRecord::Key { table, hash, state: KeyPart::Moved(item) });
+        self.push(UndoRecord::key(table, hash, KeyPart::Moved(item)));
         None
     }
 
@@ -235,7 +237,7 @@ impl UndoLog {
                 KeyPart::Copied(copy)
             }
         };
-        self.push(UndoRecord::Key { table, hash, state });
+        self.push(UndoRecord::key(table, hash, state));
     }
 
     /// Saves a copy of a small item whose value is about to be replaced by one of the same length,
@@ -266,7 +268,7 @@ impl UndoLog {
     pub(super) fn before_expiry(&mut self, table: TableIndex, hash: u64, item: ItemRef<'_>) {
         if self.is_recording && self.covering_record(table, hash, item.key()).is_none() {
             let state = KeyPart::Expiry(item.key().into(), item.expires());
-            self.push(UndoRecord::Key { table, hash, state });
+            self.push(UndoRecord::key(table, hash, state));
         }
     }
 
@@ -287,7 +289,7 @@ impl UndoLog {
             self.copy(table, hash, item);
         } else if self.covering_record(table, hash, item.key()).is_none() {
             let state = KeyPart::String(Box::new(StringPart::of(item, range)));
-            self.push(UndoRecord::Key { table, hash, state });
+            self.push(UndoRecord::key(table, hash, state));
         }
     }
 
@@ -355,8 +357,9 @@ impl UndoLog {
     fn update(&mut self, at: u64, change: impl FnOnce(KeyPart) -> KeyPart) {
         let record = &mut self.records[(at - self.first) as usize];
         self.bytes -= record.bytes();
-        if let UndoRecord::Key { state, .. } = record {
-            *state = change(std::mem::replace(state, KeyPart::Merged));
+        if let UndoRecord::Key { table, hash, state, .. } = record {
+            let state = change(std::mem::replace(state, KeyPart::Merged));
+            *record = UndoRecord::key(*table, *hash, state);
         }
         self.bytes += record.bytes();
     }
@@ -379,7 +382,7 @@ impl UndoLog {
             large => Item::of(item.key(), ValueBuf::from(large), item.expires()),
         };
         copy.as_ref().set_access_stats(item.access_stats());
-        self.push(UndoRecord::Key { table, hash, state: KeyPart::Copied(copy) });
+        self.push(UndoRecord::key(table, hash, KeyPart::Copied(copy)));
     }
 
     #[inline]
@@ -440,23 +443,24 @@ impl UndoLog {
 }
 
 impl UndoRecord {
+    #[inline(always)]
+    fn key(table: TableIndex, hash: u64, state: KeyPart) -> UndoRecord {
+        let state_bytes = state.bytes().try_into().unwrap_or(u32::MAX);
+        UndoRecord::Key { table, hash, state, state_bytes }
+    }
+
+    #[inline]
     fn bytes(&self) -> usize {
-        let UndoRecord::Key { state, .. } = self else { return size_of::<UndoRecord>() };
-        size_of::<UndoRecord>()
-            + match state {
-                KeyPart::Copied(item) if item.as_ref().encoding().is_large() => CLONE_BYTES,
-                KeyPart::Moved(item) | KeyPart::Copied(item) => item.bytes(),
-                KeyPart::Absent(name) | KeyPart::Expiry(name, _) => name.len(),
-                KeyPart::Merged => 0,
-                KeyPart::String(part) => part.name.len() + part.bytes.len(),
-                KeyPart::Members(part) => size_of_val(&**part) + part.0.len() + part.1.bytes(),
-            }
+        match self {
+            UndoRecord::Key { state_bytes, .. } => size_of::<UndoRecord>() + *state_bytes as usize,
+            _ => size_of::<UndoRecord>(),
+        }
     }
 
     /// Exchanges the state in the record at position `at` with the state in the keyspace.
     fn exchange(&mut self, at: u64, keyspace: &mut Keyspace) {
         match self {
-            UndoRecord::Key { table, hash, state } => state.exchange(*table, *hash, keyspace),
+            UndoRecord::Key { table, hash, state, .. } => state.exchange(*table, *hash, keyspace),
             UndoRecord::Cleared(table) => keyspace.exchange_cleared(*table, at),
             UndoRecord::Swapped(one, other) => keyspace.swap(*one, *other),
             UndoRecord::Whole => {}
@@ -465,6 +469,18 @@ impl UndoRecord {
 }
 
 impl KeyPart {
+    #[inline(always)]
+    fn bytes(&self) -> usize {
+        match self {
+            KeyPart::Copied(item) if item.as_ref().encoding().is_large() => CLONE_BYTES,
+            KeyPart::Moved(item) | KeyPart::Copied(item) => item.bytes(),
+            KeyPart::Absent(name) | KeyPart::Expiry(name, _) => name.len(),
+            KeyPart::Merged => 0,
+            KeyPart::String(part) => part.name.len() + part.bytes.len(),
+            KeyPart::Members(part) => size_of_val(&**part) + part.0.len() + part.1.bytes(),
+        }
+    }
+
     fn name(&self) -> &[u8] {
         match self {
             KeyPart::Absent(name) | KeyPart::Expiry(name, _) => name,
@@ -631,7 +647,6 @@ impl Tables {
         for (index, record) in records.iter_mut().enumerate() {
             record.exchange(*first + index as u64, keyspace);
         }
-        self.undo.bytes = self.undo.records.iter().map(UndoRecord::bytes).sum();
         result
     }
 
