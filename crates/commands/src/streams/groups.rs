@@ -164,11 +164,7 @@ pub(super) fn xack(call: &mut Call<'_>) -> CommandResult {
     let ids = parse_ids(args, 2)?;
     // Avoid marking the stream as changed if none of the entries is pending.
     let group = call.tables.stream(key)?.and_then(|stream| stream.group(args.get(1)));
-    let is_pending = |id: &EntryId| {
-        let next = group.as_ref().and_then(|group| group.pending(*id).next());
-        next.is_some_and(|entry| entry.id == *id)
-    };
-    if !ids.iter().any(is_pending) {
+    if !group.is_some_and(|group| is_any_pending(&group, &ids)) {
         call.reply.int(0);
         return Ok(());
     }
@@ -179,6 +175,12 @@ pub(super) fn xack(call: &mut Call<'_>) -> CommandResult {
     })?;
     call.reply.count(acknowledged.unwrap_or(0));
     Ok(())
+}
+
+/// Returns whether an acknowledgement of `ids` would change the group. If not, the caller can avoid an edit,
+/// which copies part of the stream and is logged.
+pub(super) fn is_any_pending(group: &GroupRef<'_>, ids: &[EntryId]) -> bool {
+    ids.iter().any(|id| group.pending(*id).next().is_some_and(|entry| entry.id == *id))
 }
 
 /// Records a consumer's request, and creates the consumer if it is new.

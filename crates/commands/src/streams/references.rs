@@ -4,6 +4,7 @@
 //! group has not read. These commands take a rule for such entries: `KEEPREF`, `DELREF` or `ACKED`.
 //! They reply with one [`IdOutcome`] per ID.
 
+use super::groups::is_any_pending;
 use super::parse_id;
 use crate::call::Call;
 use crate::error::{CommandError, CommandResult, SYNTAX};
@@ -95,6 +96,11 @@ fn delete(call: &mut Call<'_>, group: Option<&[u8]>) -> CommandResult {
     let ids: Vec<EntryId> = ids.map(|at| parse_id(args.get(at), 0)).collect::<Result<_, _>>()?;
     let reply = &mut call.reply;
     reply.array(ids.len());
+    let named = stream.zip(group).and_then(|(stream, name)| stream.group(name));
+    if named.is_some_and(|group| !is_any_pending(&group, &ids)) {
+        ids.iter().for_each(|_| reply.int(IdOutcome::Missing as i64));
+        return Ok(());
+    }
     call.tables.edit_stream(key, |draft| {
         for id in ids.into_iter().metered() {
             let Some(stream) = draft.get_mut_untracked() else { return };
