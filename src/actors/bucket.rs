@@ -37,7 +37,7 @@ use self::memory::MemoryMeter;
 use self::quorum::{PartialBatch, QuorumReads};
 use self::raft_packets::{RaftPackets, SPARE_INTERVAL};
 use self::table_counts::TableCounts;
-use self::turn::{Deferred, Turn};
+use self::turn::Deferred;
 use self::workload::LargeKeyScan;
 use super::drained::run_when_drained;
 use super::interval::{run_interval, run_interval_while};
@@ -67,16 +67,17 @@ use quorate_commands::Redis;
 use quorate_commands::archive::READ_LOG;
 use quorate_commands::settings::COMPARE_RATE;
 use quorate_consensus::Arena;
-use quorate_partition::bucket::{self as core, Executed, Outbox, Parked};
+use quorate_partition::bucket::{self as core, Executed, Outbox, Parked, Turns};
 use quorate_partition::{PartitionEffect, QUEUED_MAX_MS};
 use quorate_store::waiters::RollCall;
 use quorate_wire::{Packet, RaftMessage, RaftMessages};
 use std::collections::BTreeSet;
+use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
-use tokio::time::Instant;
+use tokio::time::{Instant, Sleep};
 
 /// How often the raft groups' timers are checked.
 const RAFT_TICK: Duration = Duration::from_millis(25);
@@ -91,7 +92,9 @@ pub struct Bucket {
     out: Outbox,
     /// An empty vector that is swapped with the submission queue, to reuse its allocation.
     submissions: Vec<Submitted>,
-    turn: Turn,
+    turns: Turns<Deferred>,
+    /// The timer of the rest between two turns.
+    rest: Option<Pin<Box<Sleep>>>,
     clock: fn() -> Now,
     /// The monotonic clock reading, in ms, that is time zero for the core.
     epoch: u64,
@@ -195,7 +198,8 @@ impl Bucket {
         failpoint: Failpoint,
     ) -> Bucket {
         Bucket {
-            turn: Turn::new(core.maintenance.stopwatch.unwrap_or(|| 0)),
+            turns: Turns::new(core.maintenance.stopwatch.unwrap_or(|| 0)),
+            rest: None,
             core,
             parked: Vec::new(),
             long: LongPrograms::default(),
@@ -413,13 +417,7 @@ impl Actor for Bucket {
             }
         });
         // The submissions precede the raft timer, because they may have to restart it.
-        run_when_drained(ctx, |bucket, ctx, task| {
-            while let Some(deferred) = bucket.turn.resume(task) {
-                bucket.start_deferred(deferred, ctx);
-            }
-            bucket.serve_submissions(task);
-            bucket.turn.end(task);
-        });
+        run_when_drained(ctx, Bucket::serve_turn);
         let needs_ticks = |bucket: &Bucket| bucket.core.partitions.needs_raft_ticks();
         run_interval_while(ctx, RAFT_TICK, needs_ticks, |bucket, _| {
             bucket.core.tick_raft(bucket.now());
@@ -448,33 +446,14 @@ impl Handler<Execute> for Bucket {
     type Result = ();
 
     fn handle(&mut self, execute: Execute, ctx: &mut Context<Self>) {
-        match self.turn.admits() || turn::skips_queue(&execute.batch) {
+        match self.turns.admits() || turn::skips_queue(&execute.batch) {
             true => self.start(execute, ctx),
-            false => self.turn.defer(Deferred::Remote(execute)),
+            false => self.turns.defer(Deferred::Remote(execute)),
         }
     }
 }
 
 impl Bucket {
-    /// Starts a batch that has waited for its turn, unless it has been abandoned meanwhile.
-    #[cold]
-    fn start_deferred(&mut self, deferred: Deferred, ctx: &mut Context<Self>) {
-        let Submitted { batch, replies, slot } = match deferred {
-            Deferred::SameThread(submitted) => submitted,
-            Deferred::Remote(execute) => return self.start(execute, ctx),
-        };
-        let requester = Requester::SameThread(slot, Instant::now());
-        if !self.may_start(&requester) {
-            let replies = not_executed(&batch);
-            return requester.reply(batch, replies);
-        }
-        if let Some((batch, replies, requester)) =
-            self.start_quorum_reads(batch, replies, requester)
-        {
-            self.execute(batch, replies, requester);
-        }
-    }
-
     /// Starts a batch from another thread or node.
     #[inline]
     fn start(&mut self, execute: Execute, ctx: &mut Context<Self>) {
@@ -543,8 +522,8 @@ impl Bucket {
         let first = Instant::now();
         let mut begun = first;
         for submitted in submissions.drain(..) {
-            if !self.turn.admits() {
-                self.turn.defer(Deferred::SameThread(submitted));
+            if !self.turns.admits() {
+                self.turns.defer(Deferred::SameThread(submitted));
                 continue;
             }
             let Submitted { batch, replies, slot } = submitted;

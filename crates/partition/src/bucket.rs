@@ -46,8 +46,9 @@ pub mod replication;
 mod succession;
 mod surveyor;
 mod tails;
+mod turns;
 
-pub use self::batches::{Executed, TURN_NS};
+pub use self::batches::Executed;
 pub use self::comparison::ComparisonPace;
 pub use self::eviction::{Evictor, NodeConditions};
 pub use self::in_place::InPlace;
@@ -62,6 +63,7 @@ pub use self::replication::EventualReplicas;
 pub use self::succession::Succession;
 pub use self::surveyor::Surveyor;
 pub use self::tails::TailBudget;
+pub use self::turns::Turns;
 pub use crate::op::Parked;
 
 use self::batches::REPLY_BYTES_MAX;
@@ -408,12 +410,15 @@ impl<M: StateMachine> Bucket<M> {
         }
     }
 
-    /// Resumes a request that the lock manager has granted.
+    /// Resumes a request that the lock manager has granted. A saturated partition returns an operation
+    /// unexecuted instead, so that it is sent again and waits for its turn.
     pub fn granted(&mut self, id: PartitionId, ticket: Ticket, now: Now, out: &mut Outbox) {
-        if let Some(partition) = self.partitions.touch(id) {
-            partition.local.budget = self.memory.budget;
-            self.parking.granted(partition, ticket, now, out);
+        let Some(partition) = self.partitions.touch(id) else { return };
+        if partition.local.is_saturated() && self.parking.batch_of(ticket).is_some() {
+            return self.parking.withdraw(&mut self.partitions, ticket, out);
         }
+        partition.local.budget = self.memory.budget;
+        self.parking.granted(partition, ticket, now, out);
     }
 
     /// Wakes the blocked clients whose keys have received data, without closing the open entries.

@@ -294,7 +294,7 @@ fn small_log_that_is_slow_to_replay_causes_a_snapshot() {
 /// `DELEX` hashes its value, and `XADD` can scan a stream, but both look as light as `INCR`.
 #[test]
 fn every_kind_of_write_counts_towards_the_replay() {
-    Setup::new().with("partitions: 1").run(|cluster| {
+    Setup::new().with("partitions: 1").detects(Rule::SlowLogsCauseSnapshots).run(|cluster| {
         cluster.set_write_time(seconds(5));
         assert_eq!(cluster.call(1, "INCR counter"), "1");
         cluster.wait_idle();
@@ -307,23 +307,20 @@ fn every_kind_of_write_counts_towards_the_replay() {
 /// Sends nine slow commands to a node at once, and checks that no single entry holds them all.
 fn slow_commands_are_logged_separately(node: u16, connections: usize) {
     Setup::new().with("partitions: 1").detects(Rule::TurnsAreBounded).run(move |cluster| {
-        let applied = || cluster.replicas(1)[0]["applied"].as_u64().unwrap();
         let mut clients = Vec::from_iter((0..connections).map(|_| cluster.connect(node)));
         clients.iter_mut().for_each(|client| drop(client.call("PING")));
-        cluster.advance(ms(300));
-        let before = applied();
-        cluster.set_write_time(ms(200));
-        cluster.pause(1);
-        let pipeline = vec!["INCR counter"; 9 / connections];
-        clients.iter_mut().for_each(|client| client.send_all(&pipeline));
-        cluster.advance(ms(50));
-        cluster.resume(1);
-        let replies =
-            (0..9).filter_map(|turn| clients[turn % connections].reply_within(seconds(1)));
-        assert_eq!(replies.count(), 9);
-        cluster.set_write_time(ms(0));
-        cluster.advance(ms(300));
-        assert!(applied() >= before + 5, "the commands share {} entries", applied() - before);
+        let entries = entries_during(cluster, "counter", || {
+            cluster.set_write_time(ms(200));
+            cluster.pause(1);
+            let pipeline = vec!["INCR counter"; 9 / connections];
+            clients.iter_mut().for_each(|client| client.send_all(&pipeline));
+            cluster.advance(ms(50));
+            cluster.resume(1);
+            let replies =
+                (0..9).filter_map(|turn| clients[turn % connections].reply_within(seconds(1)));
+            assert_eq!(replies.count(), 9);
+        });
+        assert!(entries >= 5, "the commands share {entries} entries");
         assert_eq!(cluster.call(node, "INCR counter"), "10");
     });
 }
@@ -341,6 +338,67 @@ fn slow_commands_from_another_node_are_logged_separately() {
 #[test]
 fn slow_commands_of_one_pipeline_are_logged_separately() {
     slow_commands_are_logged_separately(1, 1);
+}
+
+/// Returns the number of entries that node 1 applies to the partition of `key` while `work` runs.
+fn entries_during(cluster: &Cluster, key: &str, work: impl FnOnce()) -> u64 {
+    let partition = cluster.partition_of(key);
+    let applied = || {
+        let replicas = cluster.replicas(1);
+        let replica = replicas.iter().find(|replica| replica["id"] == partition);
+        replica.unwrap()["applied"].as_u64().unwrap()
+    };
+    cluster.advance(ms(300));
+    let before = applied();
+    work();
+    cluster.set_write_time(ms(0));
+    cluster.advance(ms(300));
+    applied() - before
+}
+
+#[test]
+fn slow_transactions_across_partitions_are_logged_separately() {
+    Setup::new().with("partitions: 3").detects(Rule::TurnsAreBounded).run(|cluster| {
+        let (here, there) = (cluster.keys_on(1, "here", 9), cluster.keys_on(2, "there", 9));
+        let mut clients = Vec::from_iter((0..9).map(|_| cluster.connect(1)));
+        for ((client, here), there) in clients.iter_mut().zip(&here).zip(&there) {
+            // The watch keeps the transactions out of one group commit, which the cost limit bounds.
+            client.pipeline(&[format!("SADD {here} a"), format!("WATCH {here}")]);
+            let copy = format!("SUNIONSTORE {{{here}}}copy {here}");
+            client.pipeline(&["MULTI".into(), copy, format!("INCR {there}")]);
+        }
+        let entries = entries_during(cluster, &here[0], || {
+            cluster.set_write_time(seconds(1));
+            cluster.pause(1);
+            clients.iter_mut().for_each(|client| client.send("EXEC"));
+            cluster.advance(ms(50));
+            cluster.resume(1);
+            clients.iter_mut().for_each(|client| assert_eq!(client.reply(), "[1 1]"));
+        });
+        assert!(entries >= 5, "the transactions share {entries} entries");
+    });
+}
+
+#[test]
+fn slow_commands_that_have_waited_for_one_lock_are_logged_separately() {
+    Setup::new().with("partitions: 3").detects(Rule::TurnsAreBounded).run(|cluster| {
+        let (locked, other) = (cluster.key_on(1, "locked"), cluster.key_on(2, "other"));
+        let mut clients = Vec::from_iter((0..9).map(|_| cluster.connect(1)));
+        let mut holder = cluster.connect(1);
+        let entries = entries_during(cluster, &locked, || {
+            cluster.pause(2);
+            holder.send(&format!("MSET {locked} 1 {other} 1"));
+            cluster.advance(ms(30));
+            for (number, client) in clients.iter_mut().enumerate() {
+                client.send(&format!("COPY {locked} {{{locked}}}{number}"));
+            }
+            cluster.advance(ms(30));
+            cluster.set_write_time(seconds(1));
+            cluster.resume(2);
+            clients.iter_mut().for_each(|client| assert_eq!(client.reply(), "1"));
+        });
+        assert!(entries >= 7, "the commands share {entries} entries");
+    });
 }
 
 /// Each turn runs one command and then rests for at least 1 ms, so the backlog lasts over 150 ms.

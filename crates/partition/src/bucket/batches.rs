@@ -7,6 +7,7 @@
 
 use super::admission::admit_op;
 use super::parking::ParkedBatch;
+use super::turns::TURN_NS;
 use super::{Bucket, Outbox};
 use crate::Partition;
 use crate::op::{ExecuteStatus, OpWaiter, Parked};
@@ -27,10 +28,6 @@ pub(crate) const REPLY_BYTES_MAX: usize = 1 << 20;
 /// The number of processed bytes at which a batch stops early. This corresponds to about ten
 /// milliseconds in which no other client is served.
 const BATCH_COST_MAX: usize = 1 << 24;
-
-/// The time in ns after which a Bucket interrupts its commands to log and answer them. A batch also stops
-/// early once the writes of the open entry have taken that long, because some commands' cost is not known.
-pub const TURN_NS: u64 = 100_000_000;
 
 /// The result of submitting a batch.
 #[derive(Debug)]

@@ -233,9 +233,11 @@ impl Leader {
             cx.reply(txn, rejected(Refusal::Fenced));
             return false;
         }
-        // The Coordinator's oldest transaction always passes, because the release waits for it.
+        // The Coordinator's oldest transaction always passes, because the release of receipts waits for it.
+        let origin = RequestId::from(txn).origin;
         if txn.sequence > prepare.done_below
-            && !cx.local.replica.receipts.has_room(RequestId::from(txn).origin, prepare.done_below)
+            && (cx.local.is_saturated()
+                || !cx.local.replica.receipts.has_room(origin, prepare.done_below))
         {
             cx.refuse(txn);
             return false;

@@ -16,7 +16,7 @@
 
 use super::LocalReplica;
 use crate::budget::MemoryBudget;
-use quorate_base::rules::limit;
+use quorate_base::rules::{Rule, enabled, limit};
 
 use crate::replica::{Replica, replace_reply};
 use quorate_base::ids::{Millis, TxnId};
@@ -30,6 +30,10 @@ use quorate_txn::protocol::Prepare;
 
 /// The most bytes that the operations of a prepare may touch without a dry run.
 const LIGHT_PART_BYTES_MAX: usize = 32 << 10;
+
+/// The time in ns from which a partition is [saturated](LocalReplica::is_saturated). It is much longer than a
+/// Bucket's turn, because a refused prepare wastes the work of the other participants.
+const SATURATED_NS: usize = 1_000_000_000;
 
 /// Memory that is reserved for the growth and the reply of a write that runs only after its commit.
 /// Without the reservation, later writes would be admitted into the same room.
@@ -217,6 +221,16 @@ impl<M: StateMachine> LocalReplica<M> {
         is_short
             .then_some(Refusal::Exhausted)
             .or((!self.budget.short_of_disk.is_empty()).then_some(Refusal::DiskAlarm))
+    }
+
+    /// Returns whether the writes and dry runs since the last ready cycle have taken a second. The leader then
+    /// returns further prepares, and commands that have waited for a lock, so that their senders retry.
+    ///
+    /// These requests are not deferred like new batches. Fifty slow transactions that arrive together would
+    /// otherwise commit together, and a restart before the next snapshot would have to replay them all.
+    pub(crate) fn is_saturated(&self) -> bool {
+        self.replica.tables().timer.nanos() >= limit(SATURATED_NS, 50_000_000) as u64
+            && enabled(Rule::TurnsAreBounded)
     }
 
     fn needs_dry_run(&self, ops: &Batch) -> bool {

@@ -157,8 +157,10 @@ impl<M: StateMachine> Engine<M> {
         ops: BatchRef<'_>,
         timestamp: Millis,
     ) -> Result<(TableSizes, usize), CostLimit> {
-        let counts = self.tables.counts;
+        // The time counts, because the commit will take as long again.
+        let (counts, lap) = (self.tables.counts, self.tables.timer.start());
         let measured = self.dry_run(ops, timestamp);
+        self.tables.timer.stop(lap);
         self.tables.counts = counts;
         measured.map(|(growth, replies)| (growth, replies.bytes.len()))
     }
