@@ -410,11 +410,11 @@ impl<M: StateMachine> Bucket<M> {
         }
     }
 
-    /// Resumes a request that the lock manager has granted. A saturated partition returns an operation
+    /// Resumes a request that the lock manager has granted. A saturated partition returns a write
     /// unexecuted instead, so that it is sent again and waits for its turn.
     pub fn granted(&mut self, id: PartitionId, ticket: Ticket, now: Now, out: &mut Outbox) {
         let Some(partition) = self.partitions.touch(id) else { return };
-        if partition.local.is_saturated() && self.parking.batch_of(ticket).is_some() {
+        if partition.local.is_saturated() && self.parking.is_write(ticket) {
             return self.parking.withdraw(&mut self.partitions, ticket, out);
         }
         partition.local.budget = self.memory.budget;

@@ -432,6 +432,7 @@ fn to_coordinator(message: &ToCoordinator) -> String {
         },
         ToCoordinator::LargeReplies { txn } => format!("{} may have long replies", name(*txn)),
         ToCoordinator::Expiring { txn } => format!("{} needs a timestamp", name(*txn)),
+        ToCoordinator::Saturated { txn } => format!("{} must wait for slow work", name(*txn)),
         ToCoordinator::Pending { txn, .. } => format!("the poll of {} has arrived", name(*txn)),
         ToCoordinator::Decided { txn, decision } => {
             format!("{} is decided: {}", name(*txn), ended(*decision))

@@ -297,6 +297,11 @@ impl ProposalPipeline {
             && self.writer.bytes() < WAITING_ENTRY_BYTES_MAX
     }
 
+    /// Returns the time in ns that the open entry's writes took before the last ready cycle.
+    pub(crate) fn open_write_ns(&self) -> u64 {
+        self.write_ns
+    }
+
     /// Returns whether no mutations, markers or entries are pending.
     pub(crate) fn is_idle(&self) -> bool {
         self.writer.is_empty() && self.markers.is_empty() && self.in_flight.is_empty()

@@ -186,7 +186,7 @@ struct Txn {
 
 #[derive(Debug)]
 enum Phase {
-    /// Waiting between two attempts for a partition to get a leader.
+    /// Waiting between two attempts, for a partition to get a leader or to finish slow work.
     Pausing {
         until: u64,
         leaderless: PartitionId,
@@ -479,6 +479,7 @@ impl<M: StateMachine> Transactions<M> {
             ToCoordinator::Expiring { txn } => {
                 self.retry_with(txn, |txn| txn.uses_clock = true, now, effects)
             }
+            ToCoordinator::Saturated { txn } => self.on_saturated(txn, now, effects),
             ToCoordinator::Pending { txn, partition } => self.on_pending(txn, partition),
             ToCoordinator::NotLeader { txn, partition } => match self.active.current(txn) {
                 // This is the response to the prepare itself, so it counts as a vote against.
@@ -916,6 +917,22 @@ impl<M: StateMachine> Transactions<M> {
             select(txn);
             self.fail(id, now, effects);
         }
+    }
+
+    /// Aborts an attempt whose prepare a saturated leader has returned, and pauses before the next one.
+    ///
+    /// The timeouts start again, because the client waits behind slow commands, as it would in Redis. That wait
+    /// ends, because a leader accepts the prepare of this Coordinator's oldest transaction.
+    fn on_saturated(&mut self, id: TxnId, now: Now, effects: &mut Vec<TxnEffect>) {
+        let phase = self.active.current(id).map(|txn| &txn.phase);
+        if !matches!(phase, Some(Phase::Preparing { .. } | Phase::Voting(_))) {
+            return;
+        }
+        self.abort(id.sequence, effects);
+        let resumed = self.timeout_clock.advance(now.mono) + PAUSE_MS;
+        let txn = self.active.txn_mut(id.sequence);
+        (txn.deadline, txn.leaderless_since) = (resumed.saturating_add(txn.wait_ms), None);
+        txn.phase = Phase::Pausing { until: now.mono + PAUSE_MS, leaderless: txn.primary };
     }
 
     fn on_wound(&mut self, id: TxnId, now: Now, effects: &mut Vec<TxnEffect>) {

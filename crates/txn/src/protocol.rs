@@ -339,6 +339,7 @@ impl ToCoordinator {
             | ToCoordinator::Rejected { txn, .. }
             | ToCoordinator::LargeReplies { txn }
             | ToCoordinator::Expiring { txn }
+            | ToCoordinator::Saturated { txn }
             | ToCoordinator::Pending { txn, .. }
             | ToCoordinator::Decided { txn, .. }
             | ToCoordinator::NotLeader { txn, .. }
@@ -619,6 +620,12 @@ pub enum ToCoordinator {
         txn: TxnId,
         /// The requesting participant.
         requester: PartitionId,
+    },
+    /// The leader has too much slow work to accept the prepare now. Nothing was logged. The Coordinator
+    /// retries after a pause, and that wait does not count towards any timeout.
+    Saturated {
+        /// The attempt that must be retried.
+        txn: TxnId,
     },
 }
 

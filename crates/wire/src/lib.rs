@@ -471,6 +471,7 @@ impl PacketBounds {
             ToCoordinator::Changed { .. }
             | ToCoordinator::LargeReplies { .. }
             | ToCoordinator::Expiring { .. }
+            | ToCoordinator::Saturated { .. }
             | ToCoordinator::Decided { .. }
             | ToCoordinator::Wound { .. } => Ok(()),
         }

@@ -450,6 +450,12 @@ impl<M: StateMachine> Parking<M> {
         self.tickets.get(&ticket).map(|(waiter, ..)| waiter.parked)
     }
 
+    /// Returns whether the ticket belongs to an operation that writes.
+    pub(super) fn is_write(&mut self, ticket: Ticket) -> bool {
+        let Some(&(waiter, ..)) = self.tickets.get(&ticket) else { return false };
+        M::access(self.batch(waiter.parked).batch.head(waiter.index as usize).code) == Access::Write
+    }
+
     /// Removes an operation from its lock queue and returns it unexecuted, so that it may be
     /// retried.
     pub fn withdraw(&mut self, partitions: &mut PartitionSet<M>, ticket: Ticket, out: &mut Outbox) {

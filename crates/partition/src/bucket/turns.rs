@@ -25,7 +25,7 @@ const DEFERRED_MAX: usize = 1 << 16;
 #[derive(Debug)]
 pub struct Turns<Request> {
     stopwatch: Stopwatch,
-    /// The stopwatch's reading at which the turn is over, once it has had a request.
+    /// The stopwatch's reading at which the turn is over. The turn's first request sets it.
     end: Option<u64>,
     is_resting: bool,
     /// The requests in order of arrival.

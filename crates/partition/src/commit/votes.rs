@@ -233,14 +233,18 @@ impl Leader {
             cx.reply(txn, rejected(Refusal::Fenced));
             return false;
         }
-        // The Coordinator's oldest transaction always passes, because the release of receipts waits for it.
-        let origin = RequestId::from(txn).origin;
-        if txn.sequence > prepare.done_below
-            && (cx.local.is_saturated()
-                || !cx.local.replica.receipts.has_room(origin, prepare.done_below))
-        {
-            cx.refuse(txn);
-            return false;
+        // The Coordinator's oldest transaction always passes. No receipt is released before it ends, and two
+        // saturated participants could otherwise keep returning the transaction that the other has accepted.
+        if txn.sequence > prepare.done_below {
+            if cx.local.is_saturated() {
+                cx.reply(txn, ToCoordinator::Saturated { txn });
+                return false;
+            }
+            if !cx.local.replica.receipts.has_room(RequestId::from(txn).origin, prepare.done_below)
+            {
+                cx.refuse(txn);
+                return false;
+            }
         }
         if is_sole && cx.local.kind.executes_ahead() {
             if let Err(refusal) = cx.local.commit_alone(prepare, cx.now) {

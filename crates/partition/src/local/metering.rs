@@ -223,13 +223,14 @@ impl<M: StateMachine> LocalReplica<M> {
             .or((!self.budget.short_of_disk.is_empty()).then_some(Refusal::DiskAlarm))
     }
 
-    /// Returns whether the writes and dry runs since the last ready cycle have taken a second. The leader then
-    /// returns further prepares, and commands that have waited for a lock, so that their senders retry.
+    /// Returns whether the writes and dry runs of the open entry have taken a second. The leader then returns
+    /// further prepares, and writes that have waited for a lock, so that their senders retry.
     ///
     /// These requests are not deferred like new batches. Fifty slow transactions that arrive together would
     /// otherwise commit together, and a restart before the next snapshot would have to replay them all.
     pub(crate) fn is_saturated(&self) -> bool {
-        self.replica.tables().timer.nanos() >= limit(SATURATED_NS, 50_000_000) as u64
+        let earlier = self.kind.pipeline().map_or(0, |pipeline| pipeline.open_write_ns());
+        earlier + self.replica.tables().timer.nanos() >= limit(SATURATED_NS, 50_000_000) as u64
             && enabled(Rule::TurnsAreBounded)
     }
 

@@ -157,7 +157,7 @@ impl<M: StateMachine> Engine<M> {
         ops: BatchRef<'_>,
         timestamp: Millis,
     ) -> Result<(TableSizes, usize), CostLimit> {
-        // The time counts, because the commit will take as long again.
+        // The dry run is timed like a write, because it predicts the time of the commit.
         let (counts, lap) = (self.tables.counts, self.tables.timer.start());
         let measured = self.dry_run(ops, timestamp);
         self.tables.timer.stop(lap);

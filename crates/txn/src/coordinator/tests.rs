@@ -231,6 +231,7 @@ impl goldenscript::Runner for CoordinatorRunner {
             }
             "lengthy" => handle(&mut self.0, ToCoordinator::LargeReplies { txn }, &mut effects),
             "expiring" => handle(&mut self.0, ToCoordinator::Expiring { txn }, &mut effects),
+            "saturated" => handle(&mut self.0, ToCoordinator::Saturated { txn }, &mut effects),
             "pending" => {
                 let partition = PartitionId(args.next()?);
                 handle(&mut self.0, ToCoordinator::Pending { txn, partition }, &mut effects);
