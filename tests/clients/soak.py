@@ -171,11 +171,13 @@ def process_usage(pid):
 
 def directory_usage(directory):
     sizes = []
-    for file in directory.rglob("*"):
-        try:
-            sizes.append(file.stat().st_size)
-        except FileNotFoundError:  # It has just been collected.
-            pass
+    # Unlike Path.rglob, os.walk skips a directory that is deleted during the walk.
+    for parent, directories, files in os.walk(directory):
+        for name in directories + files:
+            try:
+                sizes.append(os.stat(os.path.join(parent, name)).st_size)
+            except FileNotFoundError:  # It has just been collected.
+                pass
     return {"disk": sum(sizes), "files": len(sizes)}
 
 
