@@ -7,7 +7,8 @@
 //!
 //! Only new batches are deferred. The commit protocol's messages and the grants of locks are not, because that
 //! protocol's timeouts assume that a responsive node handles them promptly. A partition that is
-//! [saturated](crate::local::LocalReplica::is_saturated) returns such work to its sender instead.
+//! [saturated](crate::local::LocalReplica::is_saturated) instead returns prepares, and writes that have
+//! waited for a lock, to their senders.
 
 use quorate_base::rules::{Rule, enabled, limit};
 use quorate_store::tables::Stopwatch;

@@ -226,8 +226,8 @@ impl<M: StateMachine> LocalReplica<M> {
     /// Returns whether the writes and dry runs of the open entry have taken a second. The leader then returns
     /// further prepares, and writes that have waited for a lock, so that their senders retry.
     ///
-    /// These requests are not deferred like new batches. Fifty slow transactions that arrive together would
-    /// otherwise commit together, and a restart before the next snapshot would have to replay them all.
+    /// Unlike new batches, these requests are never deferred. Without this limit, fifty slow transactions that
+    /// arrive together would commit together, and a restart before the next snapshot would have to replay them all.
     pub(crate) fn is_saturated(&self) -> bool {
         let earlier = self.kind.pipeline().map_or(0, |pipeline| pipeline.open_write_ns());
         earlier + self.replica.tables().timer.nanos() >= limit(SATURATED_NS, 50_000_000) as u64
