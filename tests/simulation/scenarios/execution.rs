@@ -465,8 +465,10 @@ fn write_that_changes_nothing_is_not_logged() {
     setup().run(|cluster| {
         let mut client = cluster.connect(1);
         assert_eq!(client.pipeline(&["SET lock mine", "GET lock"]), ["OK", "\"mine\""]);
+        assert_eq!(client.call("XGROUP CREATE jobs workers 0 MKSTREAM"), "OK");
         assert_eq!(client.call("GET lock"), "\"mine\"");
         let syncs = cluster.metric(1, "log_syncs");
+        assert_eq!(client.call("XACKDEL jobs workers IDS 1 1-1"), "[-1]");
         assert_eq!(
             client.pipeline(&["SET lock yours NX", "LPOP empty", "DEL absent"]),
             ["nil", "nil", "0"]
