@@ -381,7 +381,12 @@ pub fn timed<M: StateMachine, T>(
     run: impl FnOnce(&mut Tables) -> T,
 ) -> T {
     let is_timed = tables.timer.stopwatch.is_some() && M::access(op.head.code) == Access::Write;
-    let lap = if is_timed { tables.timer.start() } else { None };
+    let mut lap = None;
+    if is_timed && M::is_blind(op) {
+        tables.timer.estimate(op.args.len(), op.args.bytes().len());
+    } else if is_timed {
+        lap = tables.timer.start();
+    }
     let result = run(tables);
     tables.timer.stop(lap);
     result

@@ -5,9 +5,16 @@
 //! their replay would be slow. The times also delay when followers apply a slow entry. They affect no value,
 //! so the replicas stay equal.
 //!
-//! Every write is measured, because its name and arguments do not reveal whether it will be slow. Reading a
-//! precise clock twice would slow a `SET` by a fifth, so the clock is a coarse one that ticks every few
-//! milliseconds. Most writes then seem to take no time, and a few a whole tick, which is right on average.
+//! Every write that reads a value is measured, because its name and arguments do not reveal whether it will be
+//! slow. Reading a precise clock twice would slow a small write by a fifth, so the clock is a coarse one that
+//! ticks every few milliseconds. Most writes then seem to take no time, and a few a whole tick, which is right on
+//! average. A plain `SET` or `MSET` needs no clock, because its time depends only on its arguments.
+
+/// The estimated time in ns to store one argument of a write that reads nothing, apart from copying it.
+const ARGUMENT_NS: usize = 250;
+
+/// The estimated speed of that copy.
+const BYTES_PER_NS: usize = 4;
 
 /// A function that reads a monotonic clock in nanoseconds.
 pub type Stopwatch = fn() -> u64;
@@ -41,6 +48,12 @@ impl WriteTimer {
             self.nanos += stopwatch().saturating_sub(started);
             self.stopwatch = Some(stopwatch);
         }
+    }
+
+    /// Adds the estimated time of a write that reads nothing, from the number and total size of its arguments.
+    #[inline]
+    pub fn estimate(&mut self, arguments: usize, bytes: usize) {
+        self.nanos += (arguments * ARGUMENT_NS + bytes / BYTES_PER_NS) as u64;
     }
 
     /// Returns the nanoseconds of the writes since the last [`WriteTimer::take`].
