@@ -148,6 +148,10 @@ impl Nodes {
     }
 
     fn set(&mut self, number: usize, value: &str) {
+        self.set_with_options(number, &[value]);
+    }
+
+    fn set_with_options(&mut self, number: usize, arguments: &[&str]) {
         let key = format!("key:{number}");
         let mut batch = Batch::new();
         let head = OpHead {
@@ -157,7 +161,7 @@ impl Nodes {
             resp3: false,
             hash: self.hasher.hash(key.as_bytes()),
         };
-        batch.push(head, [key.as_bytes(), value.as_bytes()]);
+        batch.push(head, [key.as_str()].iter().chain(arguments).map(|one| one.as_bytes()));
         let now = self.now();
         let node = &mut self.nodes[0];
         let executed = node.bucket.execute(batch, Replies::default(), now, &mut node.out);
@@ -237,15 +241,15 @@ fn overdue_snapshot_keeps_pace_with_slow_writes() {
     let mut nodes = Nodes::new(1);
     let value = "x".repeat(100_000);
     (0..200).for_each(|number| nodes.set(number, &value));
-    // From now on, each write takes a second.
+    // From now on, each timed write takes a second. A `SET` without options would not be timed.
     nodes.nodes[0].bucket.maintenance.stopwatch =
         Some(|| NOW_NS.replace(NOW_NS.get() + 1_000_000_000));
     let now = nodes.now();
     let Node { bucket, out, .. } = &mut nodes.nodes[0];
     bucket.tick(now, out);
-    (0..5).for_each(|_| nodes.set(0, "slow"));
+    (0..5).for_each(|_| nodes.set_with_options(0, &["slow", "XX"]));
     nodes.deliver_event(0, FromSnapshotStore::Begin);
-    nodes.set(0, "slow");
+    nodes.set_with_options(0, &["slow", "XX"]);
     nodes.deliver_event(0, FromSnapshotStore::Written);
     assert!(matches!(nodes.nodes[0].orders.back(), Some(ToSnapshotStore::End)));
 }
