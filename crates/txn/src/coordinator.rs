@@ -174,6 +174,9 @@ struct Txn {
     /// The time on the failover clock at which the current wait first lacked a leader.
     leaderless_since: Option<u64>,
     failures: u32,
+    /// Whether the client has left during an attempt that could no longer be aborted. No further attempt may
+    /// follow, because it could pop an element that nobody receives.
+    is_cancelled: bool,
     /// The size of the replies and values that this attempt has received.
     received: TxnCost,
     /// The start time, on the monotonic clock.
@@ -378,8 +381,12 @@ impl<M: StateMachine> Transactions<M> {
     /// way.
     pub fn cancel(&mut self, client: ClientId, effects: &mut Vec<TxnEffect>) {
         let Some(txn) = self.active.iter().find(|txn| txn.client == client) else { return };
-        if !matches!(txn.phase, Phase::Voting(_) | Phase::Deciding { .. }) {
-            self.refuse(txn.id.sequence, Refusal::Locked, effects);
+        let sequence = txn.id.sequence;
+        match txn.phase {
+            Phase::Voting(_) | Phase::Deciding { .. } => {
+                self.active.txn_mut(sequence).is_cancelled = true
+            }
+            _ => self.refuse(sequence, Refusal::Locked, effects),
         }
     }
 
@@ -425,6 +432,7 @@ impl<M: StateMachine> Transactions<M> {
             leader_wait_ms: self.wait_ms,
             leaderless_since: None,
             failures: 0,
+            is_cancelled: false,
             received: TxnCost::default(),
             begun: now.mono,
             deadline,
@@ -576,6 +584,9 @@ impl<M: StateMachine> Transactions<M> {
 
     fn attempt(&mut self, sequence: u64, now: Now, effects: &mut Vec<TxnEffect>) {
         let txn = self.active.txn(sequence);
+        if txn.is_cancelled {
+            return self.refuse(sequence, Refusal::Locked, effects);
+        }
         let leaderless = self.routes.first_leaderless(&txn.request);
         if txn.is_group_commit() && (txn.id.attempt > 0 || leaderless.is_some()) {
             return self.split_group(sequence, now, effects);
@@ -923,10 +934,16 @@ impl<M: StateMachine> Transactions<M> {
     ///
     /// The timeouts start again, because the client waits behind slow commands, as it would in Redis. That wait
     /// ends, because a leader accepts the prepare of this Coordinator's oldest transaction.
+    ///
+    /// A transaction with a shorter limit than usual fails instead. A split's seal, for example, blocks whole
+    /// partitions in each attempt.
     fn on_saturated(&mut self, id: TxnId, now: Now, effects: &mut Vec<TxnEffect>) {
         let phase = self.active.current(id).map(|txn| &txn.phase);
         if !matches!(phase, Some(Phase::Preparing { .. } | Phase::Voting(_))) {
             return;
+        }
+        if self.active.txn(id.sequence).wait_ms < self.wait_ms {
+            return self.refuse(id.sequence, Refusal::Locked, effects);
         }
         self.abort(id.sequence, effects);
         let resumed = self.timeout_clock.advance(now.mono) + PAUSE_MS;

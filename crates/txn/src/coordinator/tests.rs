@@ -497,3 +497,35 @@ fn blocking_attempt_waits_for_locks_until_it_is_cancelled() {
     transactions.cancel(ClientId(0), &mut effects);
     assert_eq!(replies(&effects)[1..], ["client 0 Refused(Locked)"]);
 }
+
+/// Begins a write on two replicated partitions, whose first prepare a saturated leader will return.
+fn voting_within(limits: WaitLimits) -> (Transactions<Lists>, ToCoordinator) {
+    let mut transactions = without_second_leader();
+    let (node, incarnation, mut effects) = (NodeId(1), Incarnation(1), Vec::new());
+    let level = DurabilityLevel { replicas: 3, survives: Persistence::Power };
+    transactions.set_durability_level(PartitionId(0), level);
+    transactions.node_up(NodeId(2), incarnation, Now::default(), &mut effects);
+    let work = work(Mode::Write, &[PartitionId(0), PartitionId(1)]);
+    transactions.begin_within(ClientId(0), work, limits, Now::default(), &mut effects);
+    let txn = TxnId { node, incarnation, sequence: 1, attempt: 1 };
+    (transactions, ToCoordinator::Saturated { txn })
+}
+
+#[test]
+fn transaction_that_was_cancelled_while_voting_is_not_attempted_again() {
+    let ((mut transactions, saturated), mut effects) =
+        (voting_within(WaitLimits::BLOCKING), Vec::new());
+    transactions.cancel(ClientId(0), &mut effects);
+    transactions.handle(saturated, Now::default(), &mut effects);
+    assert!(replies(&effects).is_empty());
+    transactions.tick(Now { wall: Millis(50), mono: 50 }, &mut effects);
+    assert_eq!(replies(&effects), ["client 0 Refused(Locked)"]);
+}
+
+#[test]
+fn seal_does_not_wait_for_a_saturated_leader() {
+    let ((mut transactions, saturated), mut effects) =
+        (voting_within(WaitLimits::SEAL), Vec::new());
+    transactions.handle(saturated, Now::default(), &mut effects);
+    assert_eq!(replies(&effects), ["client 0 Refused(Locked)"]);
+}
