@@ -12,6 +12,7 @@ QUORATE_SOAK_MINUTES is the number of cycles (60). The samples go to the CSV fil
 """
 
 import concurrent.futures
+import contextlib
 import csv
 import json
 import os
@@ -52,6 +53,10 @@ ALLOWED = {
     "disk": (0.25, 0),
     "files": (0.25, 2),
 }
+
+# Tokio's pool for the archiver's file I/O keeps the size of its busiest moment, which may come at any time. It
+# therefore has a limit instead of a trend. The archiver has up to 16 requests in flight.
+POOLED_THREADS_MAX = 24
 
 CONSUME = """
 local read = redis.call('XREADGROUP', 'GROUP', 'workers', ARGV[1], 'STREAMS', KEYS[1], '>')
@@ -164,9 +169,15 @@ def administer(cluster, cycle):
 
 
 def process_usage(pid):
-    status = Path(f"/proc/{pid}/status").read_text()
-    resident, threads = (int(re.search(rf"{name}:\s*(\d+)", status)[1]) for name in ("VmRSS", "Threads"))
-    return {"resident": resident * KIB, "threads": threads, "descriptors": len(os.listdir(f"/proc/{pid}/fd"))}
+    resident = int(re.search(r"VmRSS:\s*(\d+)", Path(f"/proc/{pid}/status").read_text())[1])
+    names = []
+    for thread in Path(f"/proc/{pid}/task").iterdir():
+        with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # It has just exited.
+            names.append((thread / "comm").read_text())
+    pooled = sum(name.startswith("tokio-") for name in names)
+    assert pooled <= POOLED_THREADS_MAX, names
+    descriptors = len(os.listdir(f"/proc/{pid}/fd"))
+    return {"resident": resident * KIB, "threads": len(names) - pooled, "descriptors": descriptors}
 
 
 def directory_usage(directory):
