@@ -220,6 +220,8 @@ pub(crate) struct Snapshots<M> {
     bytes: u64,
     /// Whether the partition is waiting for the snapshot store's permission to start.
     requested: bool,
+    /// Whether a snapshot from the leader has been installed since that request, and so has fulfilled it.
+    is_request_obsolete: bool,
     /// Whether the last snapshot was taken after a split or merge had removed the keys.
     pub(crate) is_keyless: bool,
     /// The earliest monotonic time in ms for the next snapshot.
@@ -240,6 +242,7 @@ impl<M> Default for Snapshots<M> {
             replay_share_ns: REPLAY_NS,
             bytes: 0,
             requested: false,
+            is_request_obsolete: false,
             is_keyless: false,
             not_before: 0,
             completed_at: 0,
@@ -341,6 +344,7 @@ impl<M: StateMachine> Snapshots<M> {
 
     /// Requests a snapshot, unless one is already requested or in progress.
     pub(crate) fn request(&mut self, local: &LocalReplica<M>, requests: &mut Vec<ToSnapshotStore>) {
+        self.is_request_obsolete = false;
         if local.kind.has_log() && !self.requested && self.in_progress.is_none() {
             self.requested = true;
             requests.push(ToSnapshotStore::Due);
@@ -413,6 +417,10 @@ impl<M: StateMachine> Snapshots<M> {
 
     fn begin(&mut self, local: &mut LocalReplica<M>, requests: &mut Vec<ToSnapshotStore>) {
         self.requested = false;
+        // The replica is now catching up at full speed. A copy would have to save every value that this changes.
+        if std::mem::take(&mut self.is_request_obsolete) {
+            return requests.push(ToSnapshotStore::Abandon);
+        }
         let meta = local.kind.pipeline().and_then(|pipeline| pipeline.group().snapshot_meta());
         let Some(meta) = meta else { return requests.push(ToSnapshotStore::Abandon) };
         let mut piece = Vec::with_capacity(PIECE_BYTES);
@@ -536,6 +544,7 @@ impl<M: StateMachine> Snapshots<M> {
         }
         (self.since, self.bytes, self.is_keyless) = (0, bytes, local.replica.is_keyless());
         (self.covered_ns, self.withheld_ns) = (local.replay_ns, local.replay_ns);
+        self.is_request_obsolete = self.requested;
         log::info!(target: "raft", "partition {}: installed snapshot at index {index}", local.id);
         let pipeline = local.kind.logged();
         let token = token(&meta);

@@ -400,11 +400,16 @@ fn lagging_follower_catches_up_from_a_snapshot() {
             ReceivedSnapshot { meta: meta.clone(), replica, message, bytes: bytes.len() as u64 };
         FromSnapshotStore::ReceivedSnapshot(Box::new(arrived))
     };
+    let Node { bucket, out, .. } = &mut nodes.nodes[2];
+    bucket.snapshot(PARTITION, out);
     let event = arrived(&nodes);
     nodes.deliver_event(2, event);
     nodes.deliver_event(0, FromSnapshotStore::Sent { to: outgoing.to, arrived: true });
     nodes.pass(500);
     assert_eq!(nodes.nodes[2].installed, 1);
+    // The leader's snapshot has fulfilled the follower's earlier request for one of its own.
+    nodes.deliver_event(2, FromSnapshotStore::Begin);
+    assert!(matches!(nodes.nodes[2].orders.back(), Some(ToSnapshotStore::Abandon)));
     let digests = [0, 1, 2].map(|node| nodes.partition(node).replica().digest());
     assert_eq!(digests, [digests[0]; 3], "the rest came by log");
 
