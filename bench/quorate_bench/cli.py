@@ -15,7 +15,7 @@ from .system import REPOSITORY, Failure
 
 SUBCOMMANDS = ["strings", "types", "pubsub", "scripts", "programs", "commands", "security", "durable", "leader",
                "eventual", "cache", "cores", "amplification", "archive", "migrate", "resize", "splits", "proxy",
-               "keys", "chat", "instructions", "budgets", "train"]
+               "keys", "chat", "instructions", "budgets"]
 SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGALRM)
 
 # A suite has the options for which it declares a default.
