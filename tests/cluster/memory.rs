@@ -360,7 +360,10 @@ fn stopped_follower_snapshots_repair_and_replay_fit() {
         target.0.wait_log(3, &["installed snapshot"]);
         target.assert_fits("snapshots and a repair");
     });
-    assert_eq!(target.0.connect(1).call("ZRANGESTORE medium large 0 4999"), "5000");
+    // The tables are nearly full, so a node rejects this write while a snapshot still holds old values.
+    eventually("the write fits", TIMEOUT, || {
+        (target.0.connect(1).call("ZRANGESTORE medium large 0 4999") == "5000").then_some(())
+    });
     (0..1_500).for_each(|_| target.run(1, b"ZRANGESTORE medium large 0 4999\r\n"));
     target.assert_fits("short commands that each leave a collection to free");
     target.0.ids().for_each(|id| target.0.kill(id));

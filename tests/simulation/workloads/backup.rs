@@ -18,7 +18,7 @@ use quorate_archive::archive::{Archive, segment_name};
 use quorate_archive::error::ArchiveError;
 use quorate_archive::history::{History, Moment};
 use quorate_archive::replay::Contents;
-use quorate_base::ids::TableIndex;
+use quorate_base::ids::{Millis, TableIndex};
 use quorate_resp::{Value, backup_images};
 use quorate_store::image::ImageStream;
 use std::cell::RefCell;
@@ -71,6 +71,12 @@ pub async fn run(context: &Context) -> Checked {
     if context.plan.yaml.contains("retention: 1h") && client.rng.one_in(3) {
         truncate_segment(&mut context.rng()).await?;
     }
+    // Expired objects are deleted before a manifest says so, and the store may have failed in between.
+    eventually("the manifest records the deletions", async || {
+        let (recorded, present) = oldest_times().await.map_err(unreadable)?;
+        Ok((recorded == present).then_some(()).ok_or(format!("{recorded:?} is before {present:?}")))
+    })
+    .await?;
     for cut in read_cuts(usize::MAX).await.map_err(unreadable)? {
         let found = check_cut(&cut, &transfers)?;
         receipts.borrow().check(&found, found.iter().copied().max().unwrap_or(0))?;
@@ -161,6 +167,14 @@ async fn truncate_segment(rng: &mut fastrand::Rng) -> Checked {
 
 fn unreadable(error: ArchiveError) -> Violation {
     Violation { property: "intact archive", detail: error.to_string() }
+}
+
+/// Returns the time of the oldest cut that the newest manifest names, and of the oldest one whose objects exist.
+async fn oldest_times() -> Result<(Millis, Millis), ArchiveError> {
+    let archive = Archive::open(inspect("archive"), None).await?;
+    let history = History::read(&archive).await?;
+    let recorded = history.oldest().await?.newest.map_or(Millis(0), |(_, time)| time);
+    Ok((recorded, history.oldest_time().await?))
 }
 
 /// Restores the newest `count` cuts, and returns the numbers that each has in table 0.
