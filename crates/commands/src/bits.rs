@@ -14,6 +14,7 @@ use super::{codes, key_spec as key};
 use quorate_batch::Args;
 use quorate_store::events::event;
 use quorate_store::number::parse_int;
+use quorate_store::popcount::count_ones;
 use quorate_store::tables::{Encoding, Expires};
 use quorate_store::value::Value;
 use std::ops::Range;
@@ -177,41 +178,6 @@ fn split_at_bytes(bits: Range<u64>) -> (Range<u64>, Range<usize>, Range<u64>) {
         true => (bits.start..8 * first, first as usize..end as usize, 8 * end..bits.end),
         false => (bits, 0..0, 0..0),
     }
-}
-
-/// Counts the set bits.
-///
-/// The oldest x86-64 CPUs that we support have no instruction for that. Carry-save adders therefore reduce
-/// eight words to one before they are counted (Muła, Kurz and Lemire 2018, the Harley-Seal method).
-fn count_ones(bytes: &[u8]) -> usize {
-    /// Words that are processed side by side, which the compiler turns into vector instructions.
-    type Lanes = [u64; 4];
-    /// Adds two bits to each bit of `sum`, and returns the carries.
-    #[inline(always)]
-    fn add(sum: &mut Lanes, one: Lanes, other: Lanes) -> Lanes {
-        std::array::from_fn(|at| {
-            let either = one[at] ^ other[at];
-            let carry = one[at] & other[at] | either & sum[at];
-            sum[at] ^= either;
-            carry
-        })
-    }
-    let count = |lanes: Lanes| lanes.iter().map(|word| word.count_ones() as usize).sum::<usize>();
-    let (blocks, rest) = bytes.as_chunks::<256>();
-    let (mut ones, mut twos, mut fours, mut eights) = ([0; _], [0; _], [0; _], 0);
-    for block in blocks {
-        let (words, _) = block.as_chunks::<8>();
-        let lanes =
-            |index: usize| std::array::from_fn(|at| u64::from_ne_bytes(words[4 * index + at]));
-        let mut half = |first: usize| {
-            let low = add(&mut ones, lanes(first), lanes(first + 1));
-            let high = add(&mut ones, lanes(first + 2), lanes(first + 3));
-            add(&mut twos, low, high)
-        };
-        eights += count(add(&mut fours, half(0), half(4)));
-    }
-    let rest: usize = rest.iter().map(|byte| byte.count_ones() as usize).sum();
-    8 * eights + 4 * count(fours) + 2 * count(twos) + count(ones) + rest
 }
 
 fn bitcount(call: &mut Call<'_>) -> CommandResult {
@@ -615,19 +581,4 @@ fn only_gets(argv: Argv<'_>) -> bool {
         };
     }
     true
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn bits_are_counted_across_blocks() {
-        let bytes =
-            Vec::from_iter((0..2_000_u32).map(|at| (at.wrapping_mul(2_654_435_761) >> 13) as u8));
-        for bytes in [&bytes[..0], &bytes[..255], &bytes[..256], &bytes[3..], &[0xff; 1_025]] {
-            let expected: u32 = bytes.iter().map(|byte| byte.count_ones()).sum();
-            assert_eq!(count_ones(bytes), expected as usize);
-        }
-    }
 }

@@ -48,7 +48,7 @@
 //! | Eviction | [`eviction`], [`access_stats`] |
 //! | Defragmentation | [`relocation`] |
 //! | Eventually consistent tables | [`eventual`] |
-//! | Utilities | [`glob`], [`number`], [`varint`] |
+//! | Utilities | [`glob`], [`number`], [`popcount`], [`varint`] |
 
 pub mod access_stats;
 pub mod builder;
@@ -74,6 +74,7 @@ mod memory;
 pub mod number;
 pub mod packed;
 pub mod pages;
+pub mod popcount;
 pub mod relocation;
 pub mod set;
 mod shared;
