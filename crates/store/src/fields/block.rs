@@ -471,16 +471,22 @@ impl<const COLUMNS: usize> Block<COLUMNS> {
     /// Sets the earliest expiry time. Rebuilds the block if the expiry column has to be added or
     /// removed.
     fn set_earliest_expiry(&mut self, earliest_expiry: Millis) {
-        if (self.earliest_expiry == NEVER) == (earliest_expiry == NEVER) {
-            self.earliest_expiry = earliest_expiry;
+        let (old_stride, old_heads) = (self.stride(), self.heads(self.len()));
+        self.earliest_expiry = earliest_expiry;
+        let (stride, body) = (self.stride(), self.body as usize);
+        if stride == old_stride {
             return;
         }
-        let mut other = Block { earliest_expiry, ..Block::with_capacity(0) };
-        other.resize(capacity_for(other.heads(self.len()) + self.body as usize));
-        for (index, element) in self.iter().enumerate() {
-            other.push(self.bytes[self.head(index)].into(), element);
+        // No element expires at this moment, so the bodies stay as they are. The expiry column is the last one of
+        // each group, and contains only zeros.
+        let (len, kept) = (capacity_for(self.used()), stride.min(old_stride));
+        let mut bytes = zeros(len);
+        let to = Arc::make_mut(&mut bytes);
+        for (to, from) in to.chunks_mut(stride).zip(self.bytes[..old_heads].chunks(old_stride)) {
+            to[..kept].copy_from_slice(&from[..kept]);
         }
-        *self = other;
+        to[len - body..].copy_from_slice(&self.bytes[self.bytes.len() - body..]);
+        self.bytes = bytes;
     }
 
     /// Moves the headers and bodies to a new allocation of `len` bytes.
