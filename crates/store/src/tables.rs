@@ -426,6 +426,9 @@ impl Tables {
     /// Sets the key to a value of any type.
     pub fn put_value(&mut self, key: KeyRef<'_>, value: ValueBuf, expires: Expires) {
         let KeyRef { table, hash, name } = key;
+        if let ValueBuf::Large(large) = &value {
+            self.garbage.make_room(large.bytes());
+        }
         self.put(table, hash, name, &[], expires);
         let value = value.unpacked(self.keyspace.hasher);
         // The record of `put` also undoes this edit.

@@ -384,6 +384,17 @@ fn dry_run_changes_nothing_and_leaves_no_garbage() {
 }
 
 #[test]
+fn replaced_copies_do_not_pile_up() {
+    let mut replica = replica();
+    let push = single("rpush", &["list", &"v".repeat(1_000)]);
+    (0..200).for_each(|_| replica.run(&push.op(0), Millis(5), &mut Vec::new()));
+    let (one, copy) = (replica.tables().bytes(), single("copy", &["list", "other", "REPLACE"]));
+    (0..100).for_each(|_| replica.run(&copy.op(0), Millis(5), &mut Vec::new()));
+    let copies = replica.tables().bytes() / one;
+    assert!((2..=4).contains(&copies), "the tables count {copies} copies");
+}
+
+#[test]
 fn write_to_a_locked_key_is_applied_and_counted() {
     let mut replica = replica();
     let mut answers = ApplyResults::default();

@@ -468,7 +468,7 @@ impl<const COLUMNS: usize> Block<COLUMNS> {
         }
     }
 
-    /// Sets the earliest expiry time. Rebuilds the block if the expiry column has to be added or
+    /// Sets the earliest expiry time. Reallocates the block if the expiry column has to be added or
     /// removed.
     fn set_earliest_expiry(&mut self, earliest_expiry: Millis) {
         let (old_stride, old_heads) = (self.stride(), self.heads(self.len()));

@@ -42,6 +42,14 @@ impl Garbage {
         self.queue.push(large);
     }
 
+    /// Frees about as many bytes as a collection that is being stored.
+    ///
+    /// A clone allocates almost nothing, but counts with its full size once it is deleted. A loop of
+    /// `COPY a b REPLACE` would otherwise queue gigabytes, and raise the memory and disk alarms.
+    pub(super) fn make_room(&mut self, bytes: usize) {
+        let _ = (0..bytes / STEP_BYTES).all(|_| self.free_some());
+    }
+
     /// Frees a bounded part of one collection. Returns `false` if the queue is empty.
     pub(super) fn free_some(&mut self) -> bool {
         let Some(large) = self.queue.last_mut() else { return false };
