@@ -362,7 +362,8 @@ fn stopped_follower_snapshots_repair_and_replay_fit() {
     });
     // The tables are nearly full, so a node rejects this write while a snapshot still holds old values.
     eventually("the write fits", TIMEOUT, || {
-        (target.0.connect(1).call("ZRANGESTORE medium large 0 4999") == "5000").then_some(())
+        let reply = target.0.connect(1).call("ZRANGESTORE medium large 0 4999");
+        (!reply.starts_with("-OOM")).then(|| assert_eq!(reply, "5000"))
     });
     (0..1_500).for_each(|_| target.run(1, b"ZRANGESTORE medium large 0 4999\r\n"));
     target.assert_fits("short commands that each leave a collection to free");

@@ -31,6 +31,8 @@ pub const APPEND_EXCLUSIVE: OpCode = OpCode(7);
 /// Sets a key's time to live to [`TTL_MS`]. Only for dedicated scenarios, because expiry erases
 /// the list that records the order of other requests.
 pub const EXPIRE: OpCode = OpCode(6);
+/// Stands for the seal of a split. Only a Coordinator may see it, because it cannot run.
+pub const SEAL: OpCode = OpCode(99);
 /// The time to live that [`EXPIRE`] sets.
 pub const TTL_MS: u64 = 500;
 
@@ -121,7 +123,11 @@ impl Costs for Lists {
     }
 }
 
-impl Administration for Lists {}
+impl Administration for Lists {
+    fn seals(code: OpCode) -> bool {
+        code == SEAL
+    }
+}
 
 impl Eventual for Lists {}
 

@@ -935,14 +935,14 @@ impl<M: StateMachine> Transactions<M> {
     /// The timeouts start again, because the client waits behind slow commands, as it would in Redis. That wait
     /// ends, because a leader accepts the prepare of this Coordinator's oldest transaction.
     ///
-    /// A transaction with a shorter limit than usual fails instead. A split's seal, for example, blocks whole
-    /// partitions in each attempt.
+    /// The seal of a split or merge fails instead, because each of its attempts blocks whole partitions.
     fn on_saturated(&mut self, id: TxnId, now: Now, effects: &mut Vec<TxnEffect>) {
         let phase = self.active.current(id).map(|txn| &txn.phase);
         if !matches!(phase, Some(Phase::Preparing { .. } | Phase::Voting(_))) {
             return;
         }
-        if self.active.txn(id.sequence).wait_ms < self.wait_ms {
+        let mut parts = self.active.txn(id.sequence).request.parts.iter();
+        if parts.any(|(_, part)| part.batch.heads().any(|head| M::seals(head.code))) {
             return self.refuse(id.sequence, Refusal::Locked, effects);
         }
         self.abort(id.sequence, effects);

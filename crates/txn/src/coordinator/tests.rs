@@ -8,7 +8,7 @@ use quorate_store::key_state::HeldValue;
 use quorate_store::tables::Access;
 use quorate_store::value::ValueBuf;
 use quorate_testkit::golden::Args;
-use quorate_testkit::lists::{EXPIRE, FAILED, Lists};
+use quorate_testkit::lists::{EXPIRE, FAILED, Lists, SEAL};
 use std::error::Error;
 use std::fmt::Write;
 
@@ -499,13 +499,16 @@ fn blocking_attempt_waits_for_locks_until_it_is_cancelled() {
 }
 
 /// Begins a write on two replicated partitions, whose first prepare a saturated leader will return.
-fn voting_within(limits: WaitLimits) -> (Transactions<Lists>, ToCoordinator) {
+fn voting_within(limits: WaitLimits, is_seal: bool) -> (Transactions<Lists>, ToCoordinator) {
     let mut transactions = without_second_leader();
     let (node, incarnation, mut effects) = (NodeId(1), Incarnation(1), Vec::new());
     let level = DurabilityLevel { replicas: 3, survives: Persistence::Power };
     transactions.set_durability_level(PartitionId(0), level);
     transactions.node_up(NodeId(2), incarnation, Now::default(), &mut effects);
-    let work = work(Mode::Write, &[PartitionId(0), PartitionId(1)]);
+    let mut work = work(Mode::Write, &[PartitionId(0), PartitionId(1)]);
+    for (id, part) in work.parts.iter_mut().filter(|_| is_seal) {
+        part.batch.push(head(SEAL.0, *id), [key(*id).as_slice()]);
+    }
     transactions.begin_within(ClientId(0), work, limits, Now::default(), &mut effects);
     let txn = TxnId { node, incarnation, sequence: 1, attempt: 1 };
     (transactions, ToCoordinator::Saturated { txn })
@@ -514,7 +517,7 @@ fn voting_within(limits: WaitLimits) -> (Transactions<Lists>, ToCoordinator) {
 #[test]
 fn transaction_that_was_cancelled_while_voting_is_not_attempted_again() {
     let ((mut transactions, saturated), mut effects) =
-        (voting_within(WaitLimits::BLOCKING), Vec::new());
+        (voting_within(WaitLimits::BLOCKING, false), Vec::new());
     transactions.cancel(ClientId(0), &mut effects);
     transactions.handle(saturated, Now::default(), &mut effects);
     assert!(replies(&effects).is_empty());
@@ -523,9 +526,11 @@ fn transaction_that_was_cancelled_while_voting_is_not_attempted_again() {
 }
 
 #[test]
-fn seal_does_not_wait_for_a_saturated_leader() {
-    let ((mut transactions, saturated), mut effects) =
-        (voting_within(WaitLimits::SEAL), Vec::new());
-    transactions.handle(saturated, Now::default(), &mut effects);
-    assert_eq!(replies(&effects), ["client 0 Refused(Locked)"]);
+fn only_a_seal_does_not_wait_for_a_saturated_leader() {
+    for (is_seal, expected) in [(true, &["client 0 Refused(Locked)"][..]), (false, &[])] {
+        let ((mut transactions, saturated), mut effects) =
+            (voting_within(WaitLimits::SEAL, is_seal), Vec::new());
+        transactions.handle(saturated, Now::default(), &mut effects);
+        assert_eq!(replies(&effects), expected);
+    }
 }
