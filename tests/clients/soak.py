@@ -54,8 +54,8 @@ ALLOWED = {
     "files": (0.25, 2),
 }
 
-# Tokio's pool for the archiver's file I/O keeps the size of its busiest moment, which may come at any time. It
-# therefore has a limit instead of a trend. The archiver has up to 16 requests in flight.
+# Tokio's pool for the archiver's file I/O keeps the size of its busiest moment, which may come at any time. The
+# test therefore checks its maximum size instead of its growth. The archiver has up to 16 requests in flight.
 POOLED_THREADS_MAX = 24
 
 CONSUME = """

@@ -417,7 +417,8 @@ impl<M: StateMachine> Snapshots<M> {
 
     fn begin(&mut self, local: &mut LocalReplica<M>, requests: &mut Vec<ToSnapshotStore>) {
         self.requested = false;
-        // The replica is now catching up at full speed. A copy would have to save every value that this changes.
+        // A second snapshot would duplicate the installed one. It would also have to keep the old value of each
+        // key that changes while the replica catches up.
         if std::mem::take(&mut self.is_request_obsolete) {
             return requests.push(ToSnapshotStore::Abandon);
         }

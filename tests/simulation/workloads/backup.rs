@@ -71,7 +71,8 @@ pub async fn run(context: &Context) -> Checked {
     if context.plan.yaml.contains("retention: 1h") && client.rng.one_in(3) {
         truncate_segment(&mut context.rng()).await?;
     }
-    // Expired objects are deleted before a manifest says so, and the store may have failed in between.
+    // The archiver deletes expired objects before it stores the manifest that excludes them. If that upload
+    // has failed, the newest manifest still lists deleted cuts.
     eventually("the manifest records the deletions", async || {
         let (recorded, present) = oldest_times().await.map_err(unreadable)?;
         Ok((recorded == present).then_some(()).ok_or(format!("{recorded:?} is before {present:?}")))
