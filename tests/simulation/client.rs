@@ -20,14 +20,19 @@ use quorate_proxy::effect::{CommandEffect, is_transient};
 use quorate_resp::{Value, encode_request};
 use quorate_testkit::rng::SeededRng;
 use quorate_transport::socket::TcpStream;
+use quorate_txn::coordinator::DECIDE_MAX_MS;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use std::{fmt, io};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{Instant, sleep, timeout};
 
-/// The longest wait for a reply: `limits.failover_wait`, `limits.lock_wait` and two elections.
-const REPLY_TIMEOUT: Duration = Duration::from_secs(12);
+/// The longest wait for a reply, which is that of a transaction whose leader loses its quorum:
+///
+/// 1. Up to 2 s pass before the transaction starts, in two elections or in a script's request to the catalog.
+/// 2. The Coordinator waits 5 s for the vote (`limits.lock_wait`).
+/// 3. It then polls the voter for [`DECIDE_MAX_MS`], and reports an unknown outcome.
+const REPLY_TIMEOUT: Duration = Duration::from_millis(2_000 + 5_000 + DECIDE_MAX_MS);
 
 /// The longest wait for a reply after a link has returned. If the link fails again, a commit that
 /// is in doubt starts a new wait of `DECIDE_MAX_MS` once the peer is suspected.
