@@ -276,20 +276,7 @@ pub fn packed(data: &[u8]) {
 /// or create a value that survives a `DUMP` and `RESTORE` round trip.
 pub fn payloads(data: &[u8]) {
     let mut tables = Tables::new(*HASHER);
-    let mut run = |name: &str, args: &[&[u8]]| {
-        let spec = spec::lookup(name.as_bytes()).expect("a command");
-        let code = spec.operation().expect("a data command").code;
-        let (table, hash) = (TableIndex::default(), HASHER.hash(args[0]));
-        let mut batch = Batch::new();
-        batch.push(
-            OpHead { code, partition: PARTITION, table, resp3: false, hash },
-            args.iter().copied(),
-        );
-        let mut reply = Vec::new();
-        tables.begin(Millis(1_000), Access::Write);
-        Redis::run(&batch.op(0), &mut tables, Millis(1_000), &mut reply);
-        reply
-    };
+    let mut run = |name: &str, args: &[&[u8]]| run_command(&mut tables, name, args);
     let dumped = |reply: Vec<u8>| match Value::parse(&reply) {
         Ok(Some((Value::Bulk(payload), _))) => payload,
         odd => panic!("a value has a payload, not {odd:?}"),
@@ -316,6 +303,58 @@ pub fn payloads(data: &[u8]) {
     assert!(one == other || data[0] >= 0xf0);
 }
 
+/// Runs a command whose first argument is its only key, and returns the reply.
+fn run_command(tables: &mut Tables, name: &str, args: &[&[u8]]) -> Vec<u8> {
+    let spec = spec::lookup(name.as_bytes()).expect("a command");
+    let code = spec.operation().expect("a data command").code;
+    let (table, hash) = (TableIndex::default(), HASHER.hash(args[0]));
+    let (mut batch, mut reply) = (Batch::new(), Vec::new());
+    batch.push(
+        OpHead { code, partition: PARTITION, table, resp3: false, hash },
+        args.iter().copied(),
+    );
+    tables.begin(Millis(1_000), Access::Write);
+    Redis::run(&batch.op(0), tables, Millis(1_000), &mut reply);
+    reply
+}
+
+/// Stores a JSON text. The text that it then returns must parse to the same document.
+pub fn documents(data: &[u8]) {
+    let tables = &mut Tables::new(*HASHER);
+    if run_command(tables, "json.set", &[b"one", b"$", data]) != b"+OK\r\n" {
+        return assert_eq!(run_command(tables, "exists", &[b"one"]), b":0\r\n");
+    }
+    let reply = run_command(tables, "json.get", &[b"one"]);
+    let Ok(Some((Value::Bulk(text), _))) = Value::parse(&reply) else { panic!("no text") };
+    assert_eq!(run_command(tables, "json.set", &[b"other", b"$", &text]), b"+OK\r\n");
+    assert_eq!(run_command(tables, "json.get", &[b"other"]), reply);
+}
+
+/// Uses a path on a small and on a large document. A command that fails must change nothing.
+pub fn paths(path: &[u8]) {
+    for padding in [1, 5_000] {
+        let (tables, padding) = (&mut Tables::new(*HASHER), "x".repeat(padding));
+        let text = format!(
+            r#"{{"n":2,"rows":[{{"n":1,"s":"aa"}},{{"n":2,"v":[2,true]}},"{padding}"],"o":{{"a-b":{{}}}}}}"#
+        );
+        run_command(tables, "json.set", &[b"d", b"$", text.as_bytes()]);
+        let (get, value): (&[&[u8]], &[u8]) = (&[b"d"], br#"{"n":[null]}"#);
+        for (name, args) in [
+            ("json.get", &[b"d", path][..]),
+            ("json.numincrby", &[b"d", path, b"1"]),
+            ("json.arrinsert", &[b"d", path, b"1", value]),
+            ("json.merge", &[b"d", path, value]),
+            ("json.set", &[b"d", path, value]),
+            ("json.del", &[b"d", path]),
+        ] {
+            let before = run_command(tables, "json.get", get);
+            if run_command(tables, name, args).starts_with(b"-") {
+                assert_eq!(run_command(tables, "json.get", get), before, "{name}");
+            }
+        }
+    }
+}
+
 /// Reads an RDB file. The result must not depend on the size of the reads, and an error's offset
 /// must lie within the file.
 pub fn files(data: &[u8]) {
@@ -329,7 +368,7 @@ pub fn files(data: &[u8]) {
                 _ => continue,
             }
             let mut sink = |part: ValuePart, _| pieces.push(part.into_piece(0));
-            if let ValueEnd::Last(last, _) = reader.value(100, &mut sink)? {
+            if let ValueEnd::Last(last) = reader.value(100, &mut sink)? {
                 pieces.push(last.into_payload(&Tables::new(*HASHER)));
             }
         }

@@ -120,6 +120,16 @@ fn files_corpus_passes() {
 }
 
 #[test]
+fn documents_corpus_passes() {
+    run("documents", checks::documents);
+}
+
+#[test]
+fn paths_corpus_passes() {
+    run("paths", checks::paths);
+}
+
+#[test]
 fn rules_corpus_passes() {
     run("rules", checks::rules);
 }

@@ -25,6 +25,15 @@ if [[ $1 == frameworks && ! -d $into/redis-py-8/redis-8.2.1.dist-info ]]; then
         --upgrade --target "$into/redis-py-8" redis==8.2.1
 fi
 
+# Only the source distribution of redis-py has its tests.
+if [[ $1 == clients && ! -d $into/redis-py-source/packages ]]; then
+    pip=("$into/venv/bin/python" -m pip --quiet --disable-pip-version-check)
+    "${pip[@]}" download --no-deps --no-binary redis --dest "$into" redis==8.2.1
+    mkdir -p "$into/redis-py-source"
+    tar -xzf "$into/redis-8.2.1.tar.gz" --strip-components 1 -C "$into/redis-py-source"
+    "${pip[@]}" install --target "$into/redis-py-source/packages" ujson
+fi
+
 [[ -f $from/package.json ]] || exit 0
 if ! command -v node >/dev/null || ! command -v npm >/dev/null; then
     echo "SKIPPED: the packages for Node.js, because node or npm is not installed" >&2

@@ -375,9 +375,15 @@ def check_types(page, cluster):
         ("SADD type:set member", "1"),
         ("ZADD type:zset 1.5 ann", "1"),
         ("XADD type:stream 7-1 kind sale", "7-1"),
+        ("JSON.SET type:json $ [12]", "OK"),
+        ("BF.RESERVE type:bloom 0.01 1234", "OK"),
     ]:
         page.command(line, reply)
     page.search("type:")
+    page.open_key("type:json")
+    assert page.texts("[aria-label=Value] td") == ["[\n  12\n]"]
+    page.open_key("type:bloom")
+    assert page.texts("[aria-label=Value] td")[:2] == ["Capacity", "1234"]
     for kind, cells in [
         ("list", ["0", "first", "1", "second"]),
         ("set", ["member"]),

@@ -128,9 +128,12 @@ fn random_requests(rng: &mut fastrand::Rng) -> Vec<String> {
 #[ignore = "needs Redis and Valkey: run .ci/run processes"]
 fn follower_warns_of_rounding_and_stops_at_a_result_that_redis_does_not_define() {
     let (cluster, source) = (Cluster::start(), Source::start(REDIS_8));
+    let mut client = source.connect();
+    client.call("CONFIG SET stream-idmp-maxsize 7");
+    Follower::start(&cluster, &source.url(), &[]).fails_with("has `stream-idmp-maxsize 7`");
+    client.call("CONFIG SET stream-idmp-maxsize 100");
     let mut follower = Follower::start(&cluster, &source.url(), &[]);
     follower.catch_up(&source);
-    let mut client = source.connect();
     client.call("ZADD scores 0.1 a");
     client.call("ZUNIONSTORE sums 3 scores scores scores");
     follower.wait_log("warning: ZUNIONSTORE \"sums\" computes scores", 1);

@@ -503,8 +503,8 @@ fn files_and_payloads_of_real_servers_are_loaded_exactly() {
         cluster,
         &["import", file.to_str().unwrap(), "--map-db", "0:8", "--skip-unsupported"],
     );
-    assert_contains(&output, &["type array", "type vectorset", "IDMP", "XNACK", "imported 1 keys"]);
-    let replies =
-        cluster.connect(1).pipeline(&["SELECT 8".into(), "XAUTOCLAIM jobs g c 60000 0".into()]);
-    assert_contains(&replies[1], &[&id]);
+    assert_contains(&output, &["type array", "type vectorset", "imported 1 keys"]);
+    let lines = ["SELECT 8", "XPENDING jobs g - + 1", "XADD jobs IDMP producer first * f v"];
+    let replies = cluster.connect(1).pipeline(&lines.map(String::from));
+    assert_eq!(replies[1..], [format!("[[\"{id}\" \"\" -1 1]]"), format!("\"{id}\"")]);
 }

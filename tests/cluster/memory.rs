@@ -8,6 +8,7 @@ use crate::harness::{
     Client, Cluster, Protocol, StopOnDrop, TIMEOUT, dial, eventually, read_retrying, show,
 };
 use quorate_commands::spec::{self, CommandGroup, Spec};
+use quorate_store::value::ValueType;
 use std::io::Write;
 use std::net::TcpStream;
 use std::path::PathBuf;
@@ -171,20 +172,25 @@ impl Target {
 
     /// Stores a value of a group's type with this many elements, unless the key still has it.
     fn store(&self, group: CommandGroup, key: &str, elements: usize) {
-        let (length, add) = match group {
-            CommandGroup::Hash => ("HLEN", "'hset',k,m,m"),
-            CommandGroup::List => ("LLEN", "'rpush',k,m..m..m"),
-            CommandGroup::Set | CommandGroup::Generic => ("SCARD", "'sadd',k,m"),
-            CommandGroup::SortedSet | CommandGroup::Geo => {
-                ("ZCARD", "'zadd',k,3377822707026402+i,m")
-            }
-            CommandGroup::Stream => ("XLEN", "'xadd',k,'*',m,m"),
-            _ => {
-                return drop(
-                    self.0.connect(1).call(&format!("SETRANGE {key} {} x", 10 * elements)),
-                );
-            }
+        let kind = match group {
+            CommandGroup::Type(kind) => kind,
+            CommandGroup::Generic => ValueType::Set,
+            CommandGroup::Geo => ValueType::SortedSet,
+            _ => ValueType::String,
         };
+        if kind == ValueType::String {
+            return drop(self.0.connect(1).call(&format!("SETRANGE {key} {} x", 10 * elements)));
+        }
+        // The words of the type's command become Lua expressions.
+        let words = kind.info().add_command.split(' ').map(|word| match word {
+            "KEY" => "k".to_owned(),
+            "ELEMENT" if kind == ValueType::List => "m..m..m".to_owned(),
+            // These scores are also valid positions.
+            "1" => "3377822707026402+i".to_owned(),
+            word => format!("'{}'", word.replace("ELEMENT", "'..m..'")),
+        });
+        let add = Vec::from_iter(words).join(",");
+        let length = kind.info().length_command.unwrap_or("MEMORY USAGE");
         let mut client = self.0.connect(1);
         if client
             .call(&format!("{length} {key}"))
@@ -219,7 +225,7 @@ fn encode(line: &str) -> String {
 /// repeatable argument `repeats` times.
 fn greedy_call(spec: &Spec, key: &str, repeats: usize) -> String {
     let name = spec::full_name(spec).replace('|', " ");
-    let is_stream = spec.doc.group == CommandGroup::Stream;
+    let is_stream = spec.doc.group == CommandGroup::Type(ValueType::Stream);
     let argument = |word: &str, nth: usize| match word {
         "key" | "source" | "src" | "key1" | "key2" | "sourcekey" => key.to_owned(),
         "destination" | "destkey" | "dst" | "newkey" => format!("{key}2"),
@@ -237,7 +243,13 @@ fn greedy_call(spec: &Spec, key: &str, repeats: usize) -> String {
         "stop" | "end" | "max" => "-2".into(),
         "pattern" => format!("*{}", "*".repeat(nth % 9)),
         "group" => "g".into(),
-        "member" | "field" | "element" | "channel" | "shardchannel" => format!("m{:023}", nth * 29),
+        "path" => "$..*".into(),
+        "json" | "json-string" => format!("\"{nth:050}\""),
+        "error-rate" => "0.0001".into(),
+        "capacity" => "200000000".into(),
+        "member" | "field" | "element" | "item" | "channel" | "shardchannel" => {
+            format!("m{:023}", nth * 29)
+        }
         _ if word.starts_with(char::is_uppercase) || word == "*" => word.to_owned(),
         _ => "1".into(),
     };
@@ -259,7 +271,9 @@ fn greedy_call(spec: &Spec, key: &str, repeats: usize) -> String {
                 [once @ .., ("...", _)] => (1..=repeats)
                     .flat_map(|nth| once.iter().map(move |(word, _)| (*word, nth)))
                     .collect(),
-                kept @ [("count" | "COUNT" | "ALPHA" | "WITHSCORES", _), ..] => kept.to_vec(),
+                kept @ [("path" | "count" | "COUNT" | "ALPHA" | "WITHSCORES", _), ..] => {
+                    kept.to_vec()
+                }
                 _ => Vec::new(),
             },
             _ => vec![(word, 0)],
@@ -338,7 +352,7 @@ fn no_command_exceeds_the_memory_of_many_partitions() {
 #[ignore = "needs a release build; the extended tier runs it"]
 fn stopped_follower_snapshots_repair_and_replay_fit() {
     let mut target = Target::start(1, "").in_cgroups();
-    target.store(CommandGroup::SortedSet, "large", ELEMENTS);
+    target.store(CommandGroup::Type(ValueType::SortedSet), "large", ELEMENTS);
     target.fill(120);
     let (large, expire) =
         ("x".repeat(1_000_000), |key| format!("EXPIRE fill{key} 9000\r\nPERSIST fill{key}\r\n"));
@@ -389,6 +403,23 @@ fn burst_of_large_values_waits_instead_of_failing() {
         });
         target.assert_fits(command[0]);
     }
+}
+
+/// The edit makes each level of each element a container, which needs far more memory than its text.
+#[test]
+#[ignore = "needs a release build; the extended tier runs it"]
+fn large_value_of_nested_json_is_not_expanded_beyond_the_limit() {
+    let mut target = Target::start(1, "").in_cgroups();
+    let element =
+        format!("{}[\"{}\"]{}", r#"{"":"#.repeat(124), "x".repeat(3_340), "}".repeat(124));
+    let mut client = target.0.connect(1);
+    client.query(&["JSON.SET", "m", "$", "[]"]).unwrap();
+    (0..5_000).for_each(|_| drop(client.query(&["JSON.ARRAPPEND", "m", "$", &element]).unwrap()));
+    let (path, value) =
+        (format!("$[*]{}", r#"[""]"#.repeat(124)), format!("\"{}\"", "y".repeat(760)));
+    let error = client.query(&["JSON.ARRAPPEND", "m", &path, &value]).unwrap_err();
+    assert!(error.to_string().contains("needs more memory"), "{error}");
+    target.assert_fits("an edit of nested JSON");
 }
 
 /// The standby has room for the list, but not for a second copy of it.
@@ -492,7 +523,7 @@ fn unfinished_requests_on_the_other_ports_fit() {
 fn request_that_needs_too_much_memory_has_no_effect() {
     let mut target = Target::start(3, "");
     let (mut client, other) = (target.0.connect(2), target.0.keys_everywhere("k", 1));
-    target.store(CommandGroup::SortedSet, "{a}s", 50_000);
+    target.store(CommandGroup::Type(ValueType::SortedSet), "{a}s", 50_000);
     target.fill(100);
     let unions = || (0..35).map(|number| format!("ZUNIONSTORE {{a}}d{number} 1 {{a}}s"));
     for keys in [&[][..], &other[..]] {

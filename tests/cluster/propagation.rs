@@ -10,15 +10,12 @@ const WORKLOAD: &str = include_str!("propagation.txt");
 
 /// The write commands that the workload omits, besides those on arrays. `docs/migrating/follow.md`
 /// lists the unsupported ones.
-const OMITTED: [&str; 8] = [
+const OMITTED: [&str; 5] = [
     // Propagated as `DEL`, or as a `RESTORE` on the other server.
     "migrate",
     // Needs a payload. It is forwarded like `FUNCTION LOAD`.
     "function|restore",
     // Unsupported.
-    "xnack",
-    "xcfgset",
-    "xidmprecord",
     "trimslots",
     "cluster|flushslot",
     "cluster|syncslots",

@@ -81,7 +81,7 @@ pub fn same(compare: Option<Compare>, ours: &[u8], theirs: &[u8]) -> bool {
             (Value::Array(a), Value::Array(b)) => a.len() == b.len(),
             (a, b) => a == b,
         },
-        Compare::Times => same_but_times(&without_extras(ours), &without_extras(theirs)),
+        Compare::Times => same_but_times(&ours, &theirs),
         Compare::Claims => claims(ours) == claims(theirs),
         Compare::Encoding => {
             let is_packed = |name: &Value| *name == Value::Bulk(b"listpack".to_vec());
@@ -110,27 +110,6 @@ fn same_but_spelling(ours: &[u8], theirs: &[u8]) -> bool {
         lines
     };
     lines(ours) == lines(theirs)
-}
-
-/// Removes the fields of `XINFO` that describe idempotent producers and `XNACK`.
-fn without_extras(value: Value) -> Value {
-    let is_extra = |name: &Value| {
-        let prefixes = [&b"idmp-"[..], b"pids-", b"iids-", b"nacked-"];
-        matches!(name, Value::Bulk(name) if prefixes.iter().any(|prefix| name.starts_with(prefix)))
-    };
-    match value {
-        Value::Array(mut all) => {
-            while let Some(at) = all.iter().position(is_extra) {
-                all.drain(at..at + 2);
-            }
-            Value::Array(all.into_iter().map(without_extras).collect())
-        }
-        Value::Map(pairs) => {
-            let retained = pairs.into_iter().filter(|(name, _)| !is_extra(name));
-            Value::Map(retained.map(|(name, value)| (name, without_extras(value))).collect())
-        }
-        other => other,
-    }
 }
 
 /// Sorts the entries in a reply of `XREADGROUP CLAIM`, and reduces each idle time to whether

@@ -148,6 +148,8 @@ pub const DIFFERENCES: &[Difference] = &[
         "Quorate uses portable math functions, while Redis uses the platform's libm",
     ),
     row(&["xadd", ANY, "*"], Compare::Shape, CLOCK),
+    row(&["xadd", "clock", "idmp"], Compare::Shape, CLOCK),
+    row(&["xadd", "clock", "idmpauto"], Compare::Shape, CLOCK),
     row(&["xpending"], Compare::Times, CLOCK),
     row(&["xinfo"], Compare::Times, CLOCK),
     row(&["function", "dump"], Compare::Shape, "the RDB versions differ"),

@@ -37,10 +37,52 @@ const SETTINGS: &[&str] = &[
     "zset-max-listpack-entries",
 ];
 
+/// JSON values, and paths that match in the last of them.
+const JSON_VALUES: &[&str] = &[
+    "1",
+    "-2.5",
+    "true",
+    "null",
+    r#""x""#,
+    "[]",
+    r#"{"a":null,"c":{}}"#,
+    "{",
+    r#"{"a":[1,"x",{"n":2}],"n":1,"s":"text","t":true}"#,
+];
+const PATHS: &[&str] = &[
+    "$",
+    "$",
+    ".",
+    "$.a",
+    "$.a",
+    ".a",
+    "$.n",
+    "$..n",
+    "$.s",
+    ".t",
+    "$.*",
+    "$.a[-1]",
+    "$.a[0:2]",
+    "$.c",
+    "$.a[?(@.n>1)]",
+    "$..*",
+    "$[",
+];
+
 /// Commands whose first argument is a subcommand.
 const CONTAINERS: &[&str] = &[
-    "client", "command", "config", "function", "latency", "memory", "object", "script", "slowlog",
-    "xgroup", "xinfo",
+    "client",
+    "command",
+    "config",
+    "function",
+    "json.debug",
+    "latency",
+    "memory",
+    "object",
+    "script",
+    "slowlog",
+    "xgroup",
+    "xinfo",
 ];
 
 /// Commands that are never mutated. A changed argument could pause the server, reconfigure it for
@@ -135,9 +177,23 @@ const LEXICAL: Pool = 'y';
 const STREAM: Pool = 'x';
 const GEO: Pool = 'g';
 const HYPERLOGLOG: Pool = 'p';
+const DOCUMENT: Pool = 'j';
+const FILTER: Pool = 'b';
 
-const POOLS: &[Pool] =
-    &[STRING, HASH, LIST, SET, SORTED_SET, STREAM, NUMBERS, GEO, HYPERLOGLOG, LEXICAL];
+const POOLS: &[Pool] = &[
+    STRING,
+    HASH,
+    LIST,
+    SET,
+    SORTED_SET,
+    STREAM,
+    NUMBERS,
+    GEO,
+    HYPERLOGLOG,
+    DOCUMENT,
+    FILTER,
+    LEXICAL,
+];
 
 /// A command that both sides support.
 struct Row {
@@ -453,6 +509,12 @@ impl Generator {
             "stream" => self.key(STREAM),
             "geo" => self.key(GEO),
             "hll" => self.key(HYPERLOGLOG),
+            "document" => self.key(DOCUMENT),
+            "filter" => self.key(FILTER),
+            "path" => self.rng.pick(PATHS).into(),
+            // A document is stored in parts once it has a few kilobytes.
+            "json" if self.rng.one_in(12) => format!("[{}1]", "0,".repeat(140)).into_bytes(),
+            "json" => self.rng.pick(JSON_VALUES).into(),
             "source" => {
                 let pool = if self.rng.one_in(4) { SET } else { SORTED_SET };
                 self.key(pool)

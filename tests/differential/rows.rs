@@ -6,7 +6,7 @@
 //! | Symbol | Expands to |
 //! | --- | --- |
 //! | `k` | a string key |
-//! | `hash`, `list`, `set`, `zset`, `stream`, `geo`, `hll` | a key of that type |
+//! | `hash`, `list`, `set`, `zset`, `stream`, `geo`, `hll`, `document`, `filter` | a key of that type |
 //! | `numbers` | the key of a list of integers |
 //! | `lex` | the key of a sorted set whose scores are all equal |
 //! | `source` | the key of a set or sorted set |
@@ -19,6 +19,7 @@
 //! | `element`, `number` | a collection element, a numeric element |
 //! | `field`, `counter`, `amount` | a hash field with any value, an integer, a float |
 //! | `place`, `location` | a member of a `geo` key, a longitude and latitude |
+//! | `path`, `json` | a JSON path, a JSON text |
 //! | `score`, `from`, `to` | a score, a minimum score, a maximum score |
 //! | `first`, `last` | lexicographic bounds |
 //! | `id`, `old` | a new stream entry ID, an ID that may exist |
@@ -100,6 +101,29 @@ pub const FAMILIES: &[Family] = &[
         ],
     },
     Family { rows: HYPERLOGLOGS, setup: &["PFADD hll element element", "PFADD hll element#"] },
+    // The reference server lacks these modules, so only the simulator sends their commands.
+    Family {
+        rows: DOCUMENTS,
+        setup: &[
+            "JSON.SET document $ {}",
+            "JSON.SET document $ json",
+            "JSON.MERGE document $ json",
+        ],
+    },
+    Family { rows: FILTERS, setup: &["BF.MADD filter element element", "BF.MADD filter element#"] },
+];
+
+/// Only the commands that rarely succeed with arguments from their syntax.
+const DOCUMENTS: &[Row] = &[
+    (8, "json.set", &["document path json NX|XX?", "document $.a|$.n|$.s json"]),
+    (4, "json.mset", &["document $ json document path json document,path,json*"]),
+    (4, "json.strappend", &[r#"document path "x""#]),
+];
+
+const FILTERS: &[Row] = &[
+    (4, "bf.reserve", &["filter 0.1 few NONSCALING? EXPANSION,2?"]),
+    (4, "bf.scandump", &["filter 0|1"]),
+    (4, "bf.loadchunk", &["filter 2 x"]),
 ];
 
 /// The indices of the families that each cover a single data type.
@@ -186,6 +210,18 @@ const STRINGS: &[Row] = &[
     (6, "msetnx", &["k v", "k v k v", "k v k v k i", "k v k"]),
     (8, "incr", &["k"]),
     (8, "incrby", &["k i"]),
+    (
+        8,
+        "increx",
+        &[
+            "k BYINT,i? LBOUND,i? UBOUND,i? SATURATE?",
+            "k BYFLOAT f LBOUND,f? UBOUND,f? SATURATE?",
+            "k UBOUND,i? EX|PX t ENX?",
+            "k UBOUND,i? EXAT T ENX?",
+            "k UBOUND,i? PERSIST",
+            "! k BYINT,i? SATURATE|ENX* BYFLOAT,f?",
+        ],
+    ),
     (8, "incrbyfloat", &["k f", "k f", "k d"]),
     (4, "decr", &["k"]),
     (4, "decrby", &["k i"]),
@@ -757,6 +793,9 @@ const STREAMS: &[Row] = &[
             "! stream old field v",
             "! stream id field",
             "CLOCK * field v",
+            "CLOCK IDMP consumer group * field v",
+            "CLOCK IDMPAUTO consumer * counter 1",
+            "! stream IDMP consumer group id field v",
         ],
     ),
     (4, "xlen", &["stream"]),
@@ -846,6 +885,15 @@ const STREAMS: &[Row] = &[
             "! GROUP group consumer STREAMS stream $|+",
         ],
     ),
+    (
+        8,
+        "xnack",
+        &[
+            "stream group SILENT|FAIL|FATAL IDS 3 old old old RETRYCOUNT,few? FORCE?",
+            "! stream group FAIL FORCE? IDS s old old*",
+        ],
+    ),
+    (2, "xcfgset", &["stream IDMP-DURATION,5000? IDMP-MAXSIZE,few?"]),
     (8, "xack", &["stream group old#", "stream group old old*", "! stream group v"]),
     (
         8,

@@ -68,6 +68,64 @@ fn additions_of_valkey_match_valkey() {
     compare_each(&mut sides, "3", requests);
 }
 
+/// The stream's last ID is in the future, so that `*` yields the same IDs on both sides.
+#[test]
+fn idempotent_producers_and_released_entries_match_redis() {
+    const LINES: &[&str] = &[
+        "DEL|s",
+        "XADD|s|9000000000000-1|f|v",
+        "XADD|s|IDMP|p|a|*|f|v",
+        "XADD|s|MAXLEN|0|IDMP|p|a|*|f|w",
+        "XADD|s|IDMP|q|a|*|f|v",
+        "XADD|s|IDMPAUTO|p|*|f|v|g|w",
+        "XADD|s|IDMPAUTO|p|*|g|w|f|v",
+        "XADD|s|IDMPAUTO|p|*|fv||g|w",
+        "XADD|s|IDMP||a|*|f|v",
+        "XADD|s|IDMP|p||*|f|v",
+        "XADD|s|IDMPAUTO||*|f|v",
+        "XADD|s|IDMPAUTO|p|IDMP|p|a|*|f|v",
+        "XADD|s|IDMP|p|a|9000000000001-*|f|v",
+        "XADD|s|IDMP|p|a",
+        "XADD|absent|NOMKSTREAM|IDMP|p|a|*|f|v",
+        "XIDMPRECORD|s|r|a|9000000000000-1",
+        "XIDMPRECORD|s|r|a|9000000000000-1",
+        "XIDMPRECORD|s|r|a|9000000000000-2",
+        "XIDMPRECORD|s|r|b|1-1",
+        "XIDMPRECORD|s||b|1-1",
+        "XIDMPRECORD|absent|r|b|1-1",
+        "XADD|s|IDMP|r|a|*|f|v",
+        "XCFGSET|s|IDMP-MAXSIZE|100",
+        "XINFO|STREAM|s",
+        "XCFGSET|s|IDMP-MAXSIZE|2|IDMP-DURATION|86400",
+        "XADD|s|IDMP|p|a|*|f|v",
+        "XADD|s|IDMP|p|b|*|f|v",
+        "XADD|s|IDMP|p|c|*|f|v",
+        "XADD|s|IDMP|p|b|*|f|v",
+        "XADD|s|IDMP|p|a|*|f|v",
+        "XCFGSET|s",
+        "XCFGSET|s|IDMP-DURATION|86401",
+        "XCFGSET|s|IDMP-MAXSIZE|1|IDMP-MAXSIZE|1",
+        "XGROUP|CREATE|s|g|0",
+        "XREADGROUP|GROUP|g|c|COUNT|4|STREAMS|s|>",
+        "XNACK|s|g|FAIL|IDS|2|9000000000000-3|9000000000000-1",
+        "XNACK|s|g|SILENT|IDS|2|9000000000000-2|9000000000000-3",
+        "XNACK|s|g|FATAL|IDS|2|9000000000000-4|1-1|FORCE",
+        "XPENDING|s|g|IDLE|500000|-|+|9",
+        "XINFO|STREAM|s|FULL",
+        // The longest released entry comes first.
+        "XREADGROUP|GROUP|g|d|CLAIM|500000|COUNT|2|STREAMS|s|>",
+        "XPENDING|s|g|-|+|9",
+    ];
+    if !is_installed(REDIS) {
+        eprintln!("SKIPPED: {REDIS} is not installed");
+        return;
+    }
+    let mut sides = Sides::start_against(REDIS);
+    let requests = LINES.iter().map(|line| line.split('|').map(Vec::from).collect());
+    compare_each(&mut sides, "2", requests.clone());
+    compare_each(&mut sides, "3", requests);
+}
+
 /// The flag decides which commands fail with `-OOM`. Redis has changed it between versions, for
 /// example for `HEXPIRE`.
 #[test]

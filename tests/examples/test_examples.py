@@ -103,6 +103,12 @@ class PageTest(unittest.TestCase):
     def test_conditional_writes(self):
         self.check("docs/using/conditional-writes.md")
 
+    def test_json(self):
+        self.check("docs/using/json.md")
+
+    def test_queues(self):
+        self.check("docs/using/queues.md")
+
     def test_proxy(self):
         self.check("docs/using/proxy.md")
 

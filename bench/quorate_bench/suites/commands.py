@@ -60,10 +60,10 @@ def parse(text):
     return rows, skipped
 
 
-def missing(table, rows, skipped):
+def missing(table, rows, skipped, wanted=DATA_CATEGORIES):
     """Returns the data commands in the reply to COMMAND that are neither measured nor skipped."""
     data = {name.decode().upper() for name, _, flags, _, _, _, categories, *_ in table
-            if {b"write", b"readonly"} & set(flags) and DATA_CATEGORIES & set(categories)}
+            if {b"write", b"readonly"} & set(flags) and wanted & set(categories)}
     return sorted(data - skipped - {row.name for row in rows})
 
 

@@ -4,15 +4,22 @@
 use quorate_commands::describe::{KeyUse, key_uses};
 use quorate_commands::spec::{self, CODES, KEY, Run, Spec};
 use quorate_commands::unsupported;
+use quorate_store::value::ValueType;
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
-/// The categories, in the order of `ACL CAT`.
+/// The categories of Redis without modules, in the order of `ACL CAT`.
 #[rustfmt::skip]
-pub(super) const CATEGORIES: [&str; 21] = [
+const CATEGORIES: [&str; 21] = [
     "keyspace", "read", "write", "set", "sortedset", "list", "hash", "string", "bitmap", "hyperloglog", "geo",
     "stream", "pubsub", "admin", "fast", "slow", "blocking", "dangerous", "connection", "transaction", "scripting",
 ];
+
+/// Returns the names of all categories, without their `@`.
+pub(super) fn categories() -> impl Iterator<Item = &'static str> {
+    let of_types = ValueType::ALL.iter().map(|kind| &kind.info().category[1..]);
+    CATEGORIES.into_iter().chain(of_types.filter(|name| !CATEGORIES.contains(name)))
+}
 
 /// All commands of Redis 7.4, one per line as a group and a name. Rules written for Redis may refer
 /// to any of them, even if unimplemented here.

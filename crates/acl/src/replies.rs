@@ -1,6 +1,6 @@
 //! The read-only subcommands of `ACL`.
 
-use super::commands::{CATEGORIES, all_specs};
+use super::commands::{all_specs, categories};
 use super::selector::Selector;
 use super::user::User;
 use super::users::Users;
@@ -21,13 +21,12 @@ pub fn answer(
 ) -> Result<(), CommandError> {
     let shown = |at| String::from_utf8_lossy(argv.get(at));
     match query {
-        AclQuery::Categories if argv.len() == 2 => list(CATEGORIES, reply),
+        AclQuery::Categories if argv.len() == 2 => list(categories(), reply),
         AclQuery::Categories => {
-            let named =
-                CATEGORIES.iter().find(|name| name.as_bytes().eq_ignore_ascii_case(argv.get(2)));
+            let named = categories().find(|name| name.as_bytes().eq_ignore_ascii_case(argv.get(2)));
             let named = named.ok_or_else(|| format!("ERR Unknown category '{:.128}'", shown(2)))?;
             let within = all_specs()
-                .filter(|spec| spec.categories().any(|category| category[1..] == **named));
+                .filter(|spec| spec.categories().any(|category| category[1..] == *named));
             list(within.map(spec::full_name), reply);
         }
         AclQuery::Names => list(users.all().keys(), reply),

@@ -78,17 +78,17 @@ const MODULE: &[Spec] = &[
     Spec { name: "help", arity: 2, flags: LOADING | STALE, keys: NO_KEYS, run: Run::Session(help),
         doc: doc("5.0.0", "Lists the subcommands.", ""), ..PLAIN },
     Spec { name: "list", arity: 2, flags: ADMIN | NOSCRIPT, keys: NO_KEYS, run: Run::Session(module_list),
-        doc: doc("4.0.0", "Returns an empty list, because modules are not supported.", ""), ..PLAIN },
+        doc: doc("4.0.0", "Lists the modules of Redis whose data types are built in.", ""), ..PLAIN },
     Spec { name: "load", arity: -3, flags: ADMIN | NOSCRIPT, keys: NO_KEYS, run: Run::Session(no_modules),
-        doc: doc("4.0.0", "Always fails, because modules are not supported.", "path [arg [arg ...]]"), ..PLAIN },
+        doc: doc("4.0.0", "Always fails, because modules cannot be loaded.", "path [arg [arg ...]]"), ..PLAIN },
     Spec { name: "loadex", arity: -3, flags: ADMIN | NOSCRIPT, keys: NO_KEYS, run: Run::Session(no_modules),
-        doc: doc("7.0.0", "Always fails, because modules are not supported.", "path [CONFIG name value ...] [ARGS arg ...]"), ..PLAIN },
+        doc: doc("7.0.0", "Always fails, because modules cannot be loaded.", "path [CONFIG name value ...] [ARGS arg ...]"), ..PLAIN },
     Spec { name: "unload", arity: 3, flags: ADMIN | NOSCRIPT, keys: NO_KEYS, run: Run::Session(no_modules),
-        doc: doc("4.0.0", "Always fails, because modules are not supported.", "name"), ..PLAIN },
+        doc: doc("4.0.0", "Always fails, because modules cannot be loaded.", "name"), ..PLAIN },
 ];
 
 fn module_list(_: SessionCall<'_>, reply: &mut Reply<'_>) -> CommandResult {
-    reply.array(0);
+    crate::modules::put_modules(reply);
     Ok(())
 }
 

@@ -18,6 +18,7 @@ use super::sorted_sets::{self, PopOptions, ScoreEnd, reply_popped};
 use super::{codes, key_spec as key};
 use quorate_store::events::event;
 use quorate_store::list::ListEnd;
+use quorate_store::value::ValueType;
 
 const fn doc(
     group: CommandGroup,
@@ -37,32 +38,32 @@ const POPS_MANY: Flags = WRITE | BLOCKING | MOVABLE_KEYS | RETURNS_VALUES;
 #[rustfmt::skip]
 pub(super) const COMMANDS: &[Spec] = &[
     Spec { name: "blpop", arity: -3, flags: POPS, keys: KEYS_AND_TIMEOUT, run: in_steps(data(codes::BLPOP, blpop, Split::Gather), &steps::TAKE_FIRST),
-        doc: doc(CommandGroup::List, "2.0.0", "Pops the head of the first non-empty list, blocking while all are empty.", "key [key ...] timeout"),
+        doc: doc(CommandGroup::Type(ValueType::List), "2.0.0", "Pops the head of the first non-empty list, blocking while all are empty.", "key [key ...] timeout"),
         key_specs: &[key::all(key::TAKE)], event: Some(event("lpop")), blocking: Some(BlockingForm::Pop(PoppedType::List)), ..PLAIN },
     Spec { name: "brpop", arity: -3, flags: POPS, keys: KEYS_AND_TIMEOUT, run: in_steps(data(codes::BRPOP, brpop, Split::Gather), &steps::TAKE_LAST),
-        doc: doc(CommandGroup::List, "2.0.0", "Pops the tail of the first non-empty list, blocking while all are empty.", "key [key ...] timeout"),
+        doc: doc(CommandGroup::Type(ValueType::List), "2.0.0", "Pops the tail of the first non-empty list, blocking while all are empty.", "key [key ...] timeout"),
         key_specs: &[key::all(key::TAKE)], event: Some(event("rpop")), blocking: Some(BlockingForm::Pop(PoppedType::List)), ..PLAIN },
     Spec { name: "blmove", arity: 6, flags: POPS | DENYOOM | MOVES_ELEMENT | PUSHES_FIRST, keys: TWO_KEYS, run: in_steps(data(codes::BLMOVE, blmove, Split::Gather), &steps::MOVE),
-        doc: doc(CommandGroup::List, "6.2.0", "Moves an element between the ends of two lists, blocking while the source is empty.", "source destination <LEFT | RIGHT> <LEFT | RIGHT> timeout"),
+        doc: doc(CommandGroup::Type(ValueType::List), "6.2.0", "Moves an element between the ends of two lists, blocking while the source is empty.", "source destination <LEFT | RIGHT> <LEFT | RIGHT> timeout"),
         key_specs: &[key::at(key::TAKE, 1, 1), key::at(key::EXTEND, 2, 2)], events: Some(move_events),
         blocking: Some(BlockingForm::Move { has_ends: true }), ..PLAIN },
     Spec { name: "brpoplpush", arity: 4, flags: POPS | DENYOOM | MOVES_ELEMENT | PUSHES_FIRST, keys: TWO_KEYS, run: in_steps(data(codes::BRPOPLPUSH, brpoplpush, Split::Gather), &steps::POP_AND_PUSH),
-        doc: doc(CommandGroup::List, "2.2.0", "Moves the tail of one list to the head of another, blocking while the source is empty.", "source destination timeout"),
+        doc: doc(CommandGroup::Type(ValueType::List), "2.2.0", "Moves the tail of one list to the head of another, blocking while the source is empty.", "source destination timeout"),
         key_specs: &[key::at(key::TAKE, 1, 1), key::at(key::EXTEND, 2, 2)],
         events: Some(|change| change.by_key(events!["rpop"], events!["lpush"])), blocking: Some(BlockingForm::Move { has_ends: false }), ..PLAIN },
     Spec { name: "blmpop", arity: -5, flags: POPS_MANY, keys: NO_KEYS, run: in_steps(data_with_keys(codes::BLMPOP, blmpop, Split::Gather, counted::<1>), &steps::POP_FIRST_BLOCKING),
-        doc: doc(CommandGroup::List, "7.0.0", "Pops elements from the first non-empty list, blocking while all are empty.", "timeout numkeys key [key ...] <LEFT | RIGHT> [COUNT count]"),
+        doc: doc(CommandGroup::Type(ValueType::List), "7.0.0", "Pops elements from the first non-empty list, blocking while all are empty.", "timeout numkeys key [key ...] <LEFT | RIGHT> [COUNT count]"),
         key_specs: &[key::counted(key::TAKE, 2)],
         events: Some(|change| if change.has(b"left") { events!["lpop"] } else { events!["rpop"] }),
         blocking: Some(BlockingForm::MultiPop(PoppedType::List)), ..PLAIN },
     Spec { name: "bzpopmin", arity: -3, flags: POPS | FAST, keys: KEYS_AND_TIMEOUT, run: data(codes::BZPOPMIN, bzpopmin, Split::Gather),
-        doc: doc(CommandGroup::SortedSet, "5.0.0", "Pops the lowest-scoring member of the first non-empty sorted set, blocking while all are empty.", "key [key ...] timeout"),
+        doc: doc(CommandGroup::Type(ValueType::SortedSet), "5.0.0", "Pops the lowest-scoring member of the first non-empty sorted set, blocking while all are empty.", "key [key ...] timeout"),
         key_specs: &[key::all(key::TAKE)], event: Some(event("zpopmin")), blocking: Some(BlockingForm::Pop(PoppedType::SortedSet)), ..PLAIN },
     Spec { name: "bzpopmax", arity: -3, flags: POPS | FAST, keys: KEYS_AND_TIMEOUT, run: data(codes::BZPOPMAX, bzpopmax, Split::Gather),
-        doc: doc(CommandGroup::SortedSet, "5.0.0", "Pops the highest-scoring member of the first non-empty sorted set, blocking while all are empty.", "key [key ...] timeout"),
+        doc: doc(CommandGroup::Type(ValueType::SortedSet), "5.0.0", "Pops the highest-scoring member of the first non-empty sorted set, blocking while all are empty.", "key [key ...] timeout"),
         key_specs: &[key::all(key::TAKE)], event: Some(event("zpopmax")), blocking: Some(BlockingForm::Pop(PoppedType::SortedSet)), ..PLAIN },
     Spec { name: "bzmpop", arity: -5, flags: POPS_MANY, keys: NO_KEYS, run: data_with_keys(codes::BZMPOP, bzmpop, Split::Gather, counted::<1>),
-        doc: doc(CommandGroup::SortedSet, "7.0.0", "Pops members from the first non-empty sorted set, blocking while all are empty.", "timeout numkeys key [key ...] <MIN | MAX> [COUNT count]"),
+        doc: doc(CommandGroup::Type(ValueType::SortedSet), "7.0.0", "Pops members from the first non-empty sorted set, blocking while all are empty.", "timeout numkeys key [key ...] <MIN | MAX> [COUNT count]"),
         key_specs: &[key::counted(key::TAKE, 2)],
         events: Some(|change| if change.has(b"min") { events!["zpopmin"] } else { events!["zpopmax"] }),
         blocking: Some(BlockingForm::MultiPop(PoppedType::SortedSet)), ..PLAIN },

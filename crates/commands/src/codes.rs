@@ -5,11 +5,13 @@
 
 use quorate_batch::OpCode;
 
+/// Defines opcodes. A data type may do that in its own module, because a duplicate is a compile error.
 macro_rules! opcodes {
     ($($name:ident = $code:literal,)*) => {
-        $(pub(crate) const $name: OpCode = OpCode($code);)*
+        $(pub(crate) const $name: quorate_batch::OpCode = quorate_batch::OpCode($code);)*
     };
 }
+pub(crate) use opcodes;
 
 opcodes! {
     // Strings and bitmaps
@@ -17,7 +19,7 @@ opcodes! {
     INCR = 9, INCRBY = 10, INCRBYFLOAT = 11, MGET = 12, MSET = 13, MSETNX = 14, PSETEX = 15,
     SET = 16, SETEX = 17, SETNX = 18, SETRANGE = 19, STRLEN = 20, SUBSTR = 21, LCS = 22,
     BITCOUNT = 23, BITFIELD = 24, BITFIELD_RO = 25, BITOP = 26, BITPOS = 27, GETBIT = 28,
-    SETBIT = 29, DELEX = 30, DELIFEQ = 31, DIGEST = 32, MSETEX = 33,
+    SETBIT = 29, DELEX = 30, DELIFEQ = 31, DIGEST = 32, MSETEX = 33, INCREX = 34,
 
     // Keys of any type
     DEL = 40, EXISTS = 41, EXPIRE = 42, EXPIREAT = 43, EXPIRETIME = 44, PERSIST = 45, PEXPIRE = 46,
@@ -62,7 +64,7 @@ opcodes! {
     XSETID = 297, XGROUP_CREATE = 298, XGROUP_CREATECONSUMER = 299, XGROUP_DELCONSUMER = 300,
     XGROUP_DESTROY = 301, XGROUP_SETID = 302, XREADGROUP = 303, XACK = 304, XCLAIM = 305,
     XAUTOCLAIM = 306, XPENDING = 307, XINFO_CONSUMERS = 308, XINFO_GROUPS = 309, XINFO_STREAM = 310,
-    XACKDEL = 311, XDELEX = 312,
+    XACKDEL = 311, XDELEX = 312, XNACK = 313, XCFGSET = 314, XIDMPRECORD = 315,
 
     // Geospatial indexes and HyperLogLogs
     GEOADD = 330, GEODIST = 331, GEOHASH = 332, GEOPOS = 333, GEORADIUS = 334, GEORADIUS_RO = 335,

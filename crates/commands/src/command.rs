@@ -29,6 +29,7 @@ use quorate_batch::{Args, OpCode};
 use quorate_store::events::EventCode;
 use quorate_store::number::parse_int;
 use quorate_store::tables::Access;
+use quorate_store::value::ValueType;
 use std::ops::Range;
 
 pub use delegated::{AclCommand, AclQuery, Callee, PubSubCall, ScriptCommand, SubscriptionQuery};
@@ -131,14 +132,14 @@ pub struct Doc {
 
 /// Defines `doc(since, complexity, summary, syntax)`, which returns a [`Doc`] in the given group.
 macro_rules! doc_of_group {
-    ($group:ident) => {
+    ($($group:tt)+) => {
         const fn doc(
             since: &'static str,
             complexity: &'static str,
             summary: &'static str,
             syntax: &'static str,
         ) -> $crate::command::Doc {
-            let group = $crate::command::CommandGroup::$group;
+            let group = $crate::command::CommandGroup::$($group)+;
             $crate::command::Doc { group, since, complexity, summary, syntax }
         }
     };
@@ -301,20 +302,10 @@ const FLAG_NAMES: [(Flags, &str); 17] = [
 pub enum CommandGroup {
     /// Keys of any type.
     Generic,
-    /// Strings.
-    String,
+    /// The values of one type.
+    Type(ValueType),
     /// Strings as arrays of bits.
     Bitmap,
-    /// Hashes.
-    Hash,
-    /// Lists.
-    List,
-    /// Sets.
-    Set,
-    /// Sorted sets.
-    SortedSet,
-    /// Streams.
-    Stream,
     /// HyperLogLogs, which are strings.
     HyperLogLog,
     /// Geospatial indexes, which are stored as sorted sets.
@@ -334,25 +325,21 @@ pub enum CommandGroup {
 }
 
 impl CommandGroup {
-    /// Returns whether the group's commands operate on hashes, lists, sets, sorted sets, streams or
-    /// geospatial indexes.
+    /// Returns whether the group's commands operate on a type other than strings.
     #[inline]
     pub(crate) const fn is_collection(self) -> bool {
-        use CommandGroup::{Geo, Hash, List, Set, SortedSet, Stream};
-        matches!(self, Hash | List | Set | SortedSet | Stream | Geo)
+        match self {
+            CommandGroup::Type(kind) => !matches!(kind, ValueType::String),
+            group => matches!(group, CommandGroup::Geo),
+        }
     }
 
     /// Returns the group's name in `COMMAND DOCS`.
     pub fn name(self) -> &'static str {
         match self {
             CommandGroup::Generic => "generic",
-            CommandGroup::String => "string",
+            CommandGroup::Type(kind) => kind.info().group,
             CommandGroup::Bitmap => "bitmap",
-            CommandGroup::Hash => "hash",
-            CommandGroup::List => "list",
-            CommandGroup::Set => "set",
-            CommandGroup::SortedSet => "sorted-set",
-            CommandGroup::Stream => "stream",
             CommandGroup::HyperLogLog => "hyperloglog",
             CommandGroup::Geo => "geo",
             CommandGroup::Connection => "connection",
@@ -511,8 +498,8 @@ pub enum Split {
     Single,
     /// Like [`Split::Single`], but planning must check the quorum that the command requests.
     Quorum,
-    /// The command becomes one operation per key, with the arguments up to the next key. The
-    /// replies are merged.
+    /// The command becomes one operation per key, with the arguments up to the next key and any
+    /// that follow all keys. The replies are merged.
     PerKey(Merge),
     /// The result depends on all keys together. The keys are locked and read in their partitions,
     /// and the command is evaluated on the coordinator.
@@ -812,19 +799,21 @@ impl Spec {
         // Permission to read or write keys must not grant permission to back up or inspect the
         // cluster.
         let of_keys = !group(CommandGroup::Cluster);
-        let all = [
+        let first = [
             (keyspace, "@keyspace"),
             (has(READONLY) && !has(SCRIPTING) && of_keys, "@read"),
             (has(WRITE) && of_keys, "@write"),
-            (has(SORTS) || group(CommandGroup::Set), "@set"),
-            (has(SORTS) || group(CommandGroup::SortedSet), "@sortedset"),
-            (has(SORTS) || group(CommandGroup::List), "@list"),
-            (group(CommandGroup::Hash), "@hash"),
-            (group(CommandGroup::String), "@string"),
+        ];
+        let sorted = [ValueType::Set, ValueType::SortedSet, ValueType::List];
+        let sorted = sorted.map(|kind| (has(SORTS), kind.info().category));
+        let own = match self.doc.group {
+            CommandGroup::Type(kind) => Some((works, kind.info().category)),
+            _ => None,
+        };
+        let rest = [
             (group(CommandGroup::Bitmap), "@bitmap"),
             (group(CommandGroup::HyperLogLog), "@hyperloglog"),
             (group(CommandGroup::Geo), "@geo"),
-            (group(CommandGroup::Stream), "@stream"),
             (has(PUBSUB), "@pubsub"),
             (has(ADMIN) || has(ADMINISTRATION), "@admin"),
             (has(FAST), "@fast"),
@@ -835,7 +824,8 @@ impl Spec {
             (has(SCRIPTING), "@scripting"),
             (has(BLOCKING), "@blocking"),
         ];
-        all.into_iter().filter(|(within, _)| *within).map(|(_, name)| name)
+        let all = first.into_iter().chain(sorted).chain(own).chain(rest);
+        all.filter(|(within, _)| *within).map(|(_, name)| name)
     }
 }
 

@@ -218,7 +218,7 @@ pub fn hello(client: &mut Client, options: HelloOptions<'_>, reply: &mut Reply<'
     reply.bulk(b"role");
     reply.bulk(if client.is_sentinel { b"sentinel" } else { b"master" });
     reply.bulk(b"modules");
-    reply.array(0);
+    if client.is_sentinel { reply.array(0) } else { crate::modules::put_modules(reply) }
 }
 
 fn client_id(call: SessionCall<'_>, reply: &mut Reply<'_>) -> CommandResult {

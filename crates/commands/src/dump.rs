@@ -25,13 +25,13 @@ mod crc64;
 mod dumped;
 pub mod export;
 mod file;
-mod foreign;
 mod input;
 mod intset;
 mod legacy;
 mod libraries;
 mod listpack;
 mod lzf;
+mod module;
 mod native;
 mod opcode;
 mod part;
@@ -71,11 +71,8 @@ use quorate_batch::Args;
 use quorate_store::access_stats::AccessStats;
 use quorate_store::events::event;
 use quorate_store::item::VALUE_BYTES_MAX;
-use quorate_store::large::Large;
-use quorate_store::packed::Packed;
-use quorate_store::packed::intset::IntSet;
 use quorate_store::tables::{Expires, Tables};
-use quorate_store::value::{Encoding, Value, ValueBuf};
+use quorate_store::value::{Encoding, ValueBuf};
 pub use read_file::{RdbKey, RdbReader, RdbRecord};
 use std::borrow::Cow;
 pub use target::RdbTarget;
@@ -154,23 +151,13 @@ fn deserialise(payload: &[u8], formats: Formats, tables: &Tables) -> CommandResu
             .filter(|_| payload.rest().len() <= VALUE_BYTES_MAX)
             .and_then(|encoding| ValueBuf::read(encoding, payload.rest(), tables.hasher()).ok())
             .map(|value| tables.builder().apply_thresholds(value))
-            .filter(|value| !is_empty_collection(value.borrow())),
-        Some(code) => Dumped::read(code, &mut payload).and_then(|value| build(value, tables)),
+            .filter(|value| !value.borrow().is_empty_collection()),
+        Some(code) => {
+            Dumped::read(code, &mut payload, tables.hasher()).and_then(|value| build(value, tables))
+        }
         None => None,
     };
     value.ok_or(BAD_DATA)
-}
-
-/// Returns whether the value is an empty collection, which must never be stored under a key.
-fn is_empty_collection(value: Value<'_>) -> bool {
-    match value {
-        Value::Encoded(encoding, _) if encoding.is_string() => false,
-        Value::Encoded(Encoding::IntSet, content) => IntSet::new(content).is_empty(),
-        Value::Encoded(_, content) => Packed::new(content).is_empty(),
-        // An empty stream is a valid value.
-        Value::Large(Large::Stream(_)) => false,
-        Value::Large(large) => large.is_empty(),
-    }
 }
 
 /// Returns the decompressed size in bytes of the value that a `RESTORE` creates, so that its cost

@@ -15,7 +15,7 @@ use super::properties::ChangedKey;
 use quorate_base::ids::TableIndex;
 use quorate_batch::Op;
 use quorate_store::events::{CHANGED, EVENTS, EventCode, KeyEventLog, MISSED, event};
-use quorate_store::stream::Stream;
+use quorate_store::stream::{EntryId, Stream};
 use quorate_store::tables::Access;
 use smallvec::SmallVec;
 use std::borrow::Cow;
@@ -62,6 +62,7 @@ struct KeyBefore<'a> {
     table: TableIndex,
     key: Cow<'a, [u8]>,
     existed: bool,
+    had_expiry: bool,
     stream: Option<StreamSize>,
 }
 
@@ -71,12 +72,13 @@ impl KeyBefore<'_> {
     }
 }
 
-/// The entry and consumer counts of a stream, which are compared to detect trimming and new
-/// consumers.
-#[derive(Clone, Copy)]
+/// The entry and consumer counts of a stream and its last id, which are compared to detect
+/// trimming, new consumers and new entries.
+#[derive(Clone, Copy, Default)]
 struct StreamSize {
     entries: usize,
     consumers: usize,
+    last: EntryId,
 }
 
 impl StreamSize {
@@ -88,9 +90,10 @@ impl StreamSize {
         }
         let stream = call.tables.live_stream(table, name);
         let consumers = |stream: &Stream| stream.groups().map(|one| one.consumers().count()).sum();
-        Some(stream.map_or(StreamSize { entries: 0, consumers: 0 }, |stream| StreamSize {
+        Some(stream.map_or(StreamSize::default(), |stream| StreamSize {
             entries: stream.log().len(),
             consumers: consumers(stream),
+            last: stream.log().last_id(),
         }))
     }
 }
@@ -128,7 +131,14 @@ pub(super) fn run_with_events(
     let mut add = |table, key: Cow<'_, [u8]>| {
         let existed = call.tables.has_key(table, &key, now);
         let stream = StreamSize::of(spec, call, table, &key);
-        keys.push(KeyBefore { table, key: Cow::Owned(key.into_owned()), existed, stream });
+        let had_expiry = existed && call.tables.has_expiry(table, &key);
+        keys.push(KeyBefore {
+            table,
+            key: Cow::Owned(key.into_owned()),
+            existed,
+            had_expiry,
+            stream,
+        });
     };
     match data.visit_keys {
         Some(reach) => {
@@ -212,7 +222,7 @@ fn record_events(
     }
     let order = (0..keys.len()).map(|at| if pushes_first { keys.len() - 1 - at } else { at });
     for index in order {
-        let KeyBefore { table, key, existed, stream } = &keys[index];
+        let KeyBefore { table, key, existed, had_expiry, stream } = &keys[index];
         let exists = call.tables.has_key(*table, key, now);
         let is_new = !moves && is_new(call, index);
         let size = stream.and_then(|_| StreamSize::of(spec, call, *table, key));
@@ -226,9 +236,20 @@ fn record_events(
             recorder.record(*table, key, NEW);
         }
         let entries = size.map(|size| size.entries).cmp(&stream.map(|size| size.entries));
+        let has_new_id = size.map(|size| size.last) != stream.map(|size| size.last);
         let special = spec.events.map(|events| {
             let (args, expiry) = (op.args, (spec.expiry)(op.args));
-            events(&ChangedKey { args, is_first: index == 0, exists, expiry, now, cutoff, entries })
+            events(&ChangedKey {
+                args,
+                is_first: index == 0,
+                exists,
+                expiry,
+                now,
+                cutoff,
+                entries,
+                has_new_id,
+                had_expiry: *had_expiry,
+            })
         });
         let mut events = special.unwrap_or_else(|| {
             let deletes = !exists && (STORES.contains(&default_event) || default_event == EXPIRE);
@@ -269,14 +290,20 @@ mod tests {
             "swapdb",
             "xack",
             "xautoclaim",
+            "xcfgset",
             "xclaim",
+            "xidmprecord",
+            "xnack",
             "xreadgroup",
         ];
         let all =
             crate::spec::all().flat_map(|spec| std::iter::once(spec).chain(spec.subcommands()));
         let writes = all.filter(|spec| spec.access() == Access::Write);
         let has_none = |spec: &&Spec| {
-            spec.data().is_some() && spec.events.is_none() && default_event(spec) == CHANGED
+            spec.data().is_some()
+                && spec.events.is_none()
+                && spec.event.is_none()
+                && default_event(spec) == CHANGED
         };
         let without = writes.filter(has_none);
         let without: Vec<&str> = without.map(|spec| spec.name).collect();

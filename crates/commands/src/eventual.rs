@@ -31,6 +31,7 @@ use quorate_store::item::{ItemRef, VALUE_BYTES_MAX};
 use quorate_store::number::parse_int;
 use quorate_store::tables::eventual::{EventualReplica, TreeNode};
 use quorate_store::tables::{Access, Expires, KeyHasher, KeyRef, Tables};
+use quorate_store::value::ValueType;
 use quorate_store::value::{Encoding, Value};
 use quorate_store::varint::put_bytes;
 use std::collections::BTreeSet;
@@ -39,7 +40,13 @@ mod merging;
 pub mod messages;
 
 const fn doc(complexity: &'static str, summary: &'static str, syntax: &'static str) -> Doc {
-    Doc { group: CommandGroup::String, since: "1.0.0", complexity, summary, syntax }
+    Doc {
+        group: CommandGroup::Type(ValueType::String),
+        since: "1.0.0",
+        complexity,
+        summary,
+        syntax,
+    }
 }
 
 const SIBLINGS: &str = "O(N), where N is the number of values";

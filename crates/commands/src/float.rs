@@ -22,7 +22,7 @@ const TEXT_BYTES_MAX: usize = 5 * 1024;
 const POWER_MAX: i64 = 2 * TEXT_BYTES_MAX as i64;
 
 /// A number of the form ± `mantissa` × 2^`exponent`.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug)]
 pub(crate) struct Float {
     negative: bool,
     mantissa: u64,
@@ -210,7 +210,40 @@ fn parse_exponent(text: &[u8], letters: [u8; 2]) -> Option<i64> {
     Some(if less { -exponent } else { exponent })
 }
 
+impl PartialEq for Float {
+    fn eq(&self, other: &Float) -> bool {
+        self.sort_key() == other.sort_key()
+    }
+}
+
+impl PartialOrd for Float {
+    fn partial_cmp(&self, other: &Float) -> Option<Ordering> {
+        Some(self.sort_key().cmp(&other.sort_key()))
+    }
+}
+
 impl Float {
+    pub(crate) const ZERO: Float = Float { negative: false, mantissa: 0, exponent: 0 };
+    /// The greatest finite number.
+    pub(crate) const MAX: Float =
+        Float { negative: false, mantissa: u64::MAX, exponent: EXPONENT_MAX + 1 - MANTISSA_BITS };
+
+    pub(crate) fn negated(&self) -> Float {
+        Float { negative: !self.negative, ..*self }
+    }
+
+    /// Returns an integer with the same order: the position of the leading bit, and then the
+    /// normalised mantissa.
+    fn sort_key(&self) -> i128 {
+        if self.mantissa == 0 {
+            return 0;
+        }
+        let shift = self.mantissa.leading_zeros();
+        let position = self.exponent - i64::from(shift) + MANTISSA_BITS - EXPONENT_MIN;
+        let magnitude = i128::from(position) << 64 | i128::from(self.mantissa << shift);
+        if self.negative { -magnitude } else { magnitude }
+    }
+
     /// Rounds `number` × 2^`exponent` to the nearest `Float`, or returns `None` on overflow.
     /// `sticky` indicates that the exact value is slightly larger than `number`.
     fn round(negative: bool, number: &Natural, exponent: i64, sticky: bool) -> Option<Float> {

@@ -25,10 +25,11 @@ use quorate_batch::Args;
 use quorate_store::events::event;
 use quorate_store::hash::HashMut;
 use quorate_store::number::parse_int;
+use quorate_store::value::ValueType;
 use std::collections::BTreeSet;
 use std::ops::Range;
 
-doc_of_group!(Hash);
+doc_of_group!(Type(ValueType::Hash));
 
 const FIELDS: &str = "O(N), where N is the number of fields given";
 const ALL: &str = "O(N), where N is the number of fields";

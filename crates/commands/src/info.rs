@@ -24,7 +24,7 @@ pub(super) fn report(node_stats: &NodeStats, requested: Argv<'_>) -> String {
         ("Stats", stats),
         ("Replication", replication),
         ("CPU", cpu),
-        ("Modules", |_, _| {}),
+        ("Modules", modules),
         ("Commandstats", commandstats),
         ("Errorstats", errorstats),
         ("Latencystats", latencystats),
@@ -211,6 +211,15 @@ fn replication(stats: &NodeStats, section: &mut InfoSection) {
         let mode = if class.has_failover { "failover=yes," } else { mode };
         let text = format!("{mode}replicas={replicas},durability={durability},tables={tables}");
         section.field(&format!("quorate_class{number}"), text);
+    }
+}
+
+fn modules(_: &NodeStats, section: &mut InfoSection) {
+    for name in crate::modules::names() {
+        let version = crate::modules::VERSION;
+        section.lines += &format!(
+            "module:name={name},ver={version},api=1,filters=0,usedby=[],using=[],options=[]\r\n"
+        );
     }
 }
 

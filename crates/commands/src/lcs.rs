@@ -9,6 +9,7 @@ use super::command::{
 };
 use super::error::{CommandResult, SYNTAX};
 use super::key_spec::Keys;
+use quorate_store::value::ValueType;
 
 /// The maximum number of cells in the dynamic-programming table, which limits the product of the
 /// two strings' lengths. A full table takes 128 MiB and about 0.1 s to compute.
@@ -17,7 +18,7 @@ const CELLS_MAX: usize = 32 << 20;
 #[rustfmt::skip]
 pub(super) const COMMANDS: &[Spec] = &[
     Spec { name: "lcs", arity: -3, flags: READONLY | RETURNS_VALUES | SCANS_VALUES, keys: Keys { first: 1, last: 2, step: 1 }, run: data(codes::LCS, lcs, Split::Gather),
-        doc: Doc { group: CommandGroup::String, since: "7.0.0", complexity: "O(N*M), where N and M are the lengths of the strings",
+        doc: Doc { group: CommandGroup::Type(ValueType::String), since: "7.0.0", complexity: "O(N*M), where N and M are the lengths of the strings",
             summary: "Finds the longest common subsequence of two strings.",
             syntax: "key1 key2 [LEN] [IDX] [MINMATCHLEN min-match-len] [WITHMATCHLEN]" },
         scan_cost: |_, bytes| (bytes() / 2).saturating_pow(2), ..PLAIN },

@@ -49,13 +49,13 @@
 //! | | Transactions and scripts | [`transaction`], [`commit_plan`], [`gather`], [`workspace`], [`ttl`], [`tracking`], [`round_access`] |
 //! | | Blocked clients | [`blocked`], [`pop_run`], `blocking_plan` |
 //! | Dispatch | The command table and the state machine | [`spec`], [`effects`] |
-//! | Handlers | Data types | `strings`, `bits`, `lcs`, `hashes`, `lists`, `sets`, `sorted_sets`, `streams`, `geo`, `hyperloglog` |
+//! | Handlers | Data types | `strings`, `bits`, `lcs`, `hashes`, `lists`, `sets`, `sorted_sets`, `streams`, `geo`, `hyperloglog`, `json`, `bloom` |
 //! | | Keys of any type | `keys`, `rename`, `sort`, `iteration`, [`object`], [`dump`], [`migrate`], `events` |
 //! | | Coordination | `watch`, `blocking`, `waits`, [`scripts`], [`catalog`], [`pubsub`], [`eventual`] |
 //! | | Connection and server | [`connection`], [`acl`], `server`, [`describe`], `info`, `admin`, `diagnostics`, [`persistence`] |
 //! | | Cluster | `cluster`, `holds`, [`fence`], [`checkpoint`], `seal`, `archive`, [`receipts`] |
 //! | Definitions | Specs and handler signatures | `command`, `key_spec`, `properties`, [`client`], [`node_query`], [`written`], `call`, `codes`, [`audit`] |
-//! | | Requests and replies | [`argv`], [`reply`], `error`, [`unsupported`], `float`, `double` |
+//! | | Requests and replies | [`argv`], [`reply`], `error`, [`unsupported`], `modules`, `float`, `double` |
 //! | | Node state | [`stats`], [`settings`], [`latency`], [`histogram`] |
 //!
 //! Every handler returns a [`CommandResult`]. Its caller writes a [`CommandError`] as the reply.
@@ -71,6 +71,7 @@ mod bits;
 pub mod blocked;
 mod blocking;
 mod blocking_plan;
+mod bloom;
 mod call;
 pub mod catalog;
 pub mod checkpoint;
@@ -99,12 +100,14 @@ mod holds;
 mod hyperloglog;
 mod info;
 mod iteration;
+mod json;
 mod key_spec;
 mod keys;
 pub mod latency;
 mod lcs;
 mod lists;
 pub mod migrate;
+mod modules;
 pub mod object;
 pub mod persistence;
 pub mod plan;
@@ -145,6 +148,7 @@ pub mod workspace;
 pub use self::rename::swapped_tables;
 
 pub use blocking_plan::blocking_timeout_ms;
+pub use bloom::FILTER_IS_FULL;
 pub use call::{Call, DataFn};
 pub use command::{client, node_query, written};
 pub use error::{
@@ -153,4 +157,4 @@ pub use error::{
 pub use hyperloglog::is_same_hyperloglog;
 pub use resolve::{is_http, resolve};
 pub use spec::{Redis, effects, standby};
-pub use streams::with_block_size;
+pub use streams::{REPLICATED, with_block_size};

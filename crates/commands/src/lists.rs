@@ -24,9 +24,10 @@ use quorate_store::list::{ListEnd, ListRef};
 use quorate_store::number::parse_int;
 use quorate_store::packed::Element;
 use quorate_store::tables::KeyRef;
+use quorate_store::value::ValueType;
 use std::ops::Range;
 
-doc_of_group!(List);
+doc_of_group!(Type(ValueType::List));
 
 #[rustfmt::skip]
 pub(super) const COMMANDS: &[Spec] = &[

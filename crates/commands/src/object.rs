@@ -9,7 +9,6 @@ use super::key_spec::{Keys, NO_KEYS};
 use super::properties::VARYING;
 use super::reply::Reply;
 use super::{codes, key_spec as key};
-use quorate_store::large::Large;
 use quorate_store::number::parse_int;
 use quorate_store::tables::Encoding;
 use quorate_store::value::Value;
@@ -62,18 +61,7 @@ fn encoding(call: &mut Call<'_>) -> CommandResult {
             0..=EMBEDDED_BYTES_MAX => b"embstr",
             _ => b"raw",
         },
-        Value::Encoded(
-            Encoding::PackedHash
-            | Encoding::PackedSortedSet
-            | Encoding::PackedList
-            | Encoding::PackedSet,
-            _,
-        ) => b"listpack",
-        Value::Encoded(Encoding::IntSet, _) => b"intset",
-        Value::Large(Large::List(_)) => b"quicklist",
-        Value::Encoded(..) | Value::Large(Large::Hash(_) | Large::Set(_)) => b"hashtable",
-        Value::Large(Large::SortedSet(_)) => b"skiplist",
-        Value::Large(Large::Stream(_)) => b"stream",
+        value => value.encoding().name().as_bytes(),
     };
     call.reply.bulk(name);
     Ok(())

@@ -315,6 +315,10 @@ fn all_partitions(
     Plan::MultiPartition { work, layout }
 }
 
+/// The limit on the copies of the arguments that follow the keys, such as the path of `JSON.MGET`. Each key's
+/// operation has one.
+const REPEATED_BYTES_MAX: usize = 4 << 20;
+
 fn per_key(
     spec: &Spec,
     data: &Data,
@@ -324,9 +328,18 @@ fn per_key(
 ) -> Plan {
     let step = spec.keys.step as usize;
     let mut builder = PartsBuilder::with_capacity(argv.len() / step.max(1));
+    let after_keys = argv.len() + 1 - usize::from(spec.keys.last.unsigned_abs());
+    let repeated: usize = argv.from(after_keys).map(<[u8]>::len).sum();
+    if repeated * argv.len() > REPEATED_BYTES_MAX {
+        return Plan::Rejected(
+            "ERR the path is too long for this many keys: send fewer keys".into(),
+        );
+    }
     for at in spec.keys.positions(argv.len()) {
         let (head, args) = (place.head(data, argv.get(at)), argv.part(at..at + step));
-        builder.batch_for(head.partition, args.bytes()).push(head, args.from(0));
+        builder
+            .batch_for(head.partition, args.bytes())
+            .push(head, args.from(0).chain(argv.from(after_keys)));
     }
     let (parts, layout) = builder.finish(merge);
     if place.slot_map.is_eventual(place.table) {

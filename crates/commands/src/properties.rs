@@ -169,6 +169,10 @@ pub(crate) struct ChangedKey<'a> {
     pub cutoff: Millis,
     /// The stream's new length compared with its old one, for a row with `STREAM_EVENTS`.
     pub entries: Ordering,
+    /// Whether the stream's last ID has changed, for such a row.
+    pub has_new_id: bool,
+    /// Whether the key had an expiry before the command.
+    pub had_expiry: bool,
 }
 
 impl ChangedKey<'_> {

@@ -224,10 +224,14 @@ impl<'a> Reply<'a> {
 
     /// Writes a double, which is a bulk string in RESP2.
     pub fn double(&mut self, value: f64) {
-        let text = double::format(value);
+        self.double_text(&double::format(value));
+    }
+
+    /// Writes a double from its decimal text.
+    pub(crate) fn double_text(&mut self, text: &[u8]) {
         match self.resp3 {
-            true => self.line(b',', &text),
-            false => self.bulk(&text),
+            true => self.line(b',', text),
+            false => self.bulk(text),
         }
     }
 

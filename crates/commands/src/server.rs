@@ -7,9 +7,9 @@ use super::command::node_query::{
     NodeQuery, NodeReplyFormat, NodeResult, WorkerRequest, broadcast,
 };
 use super::command::{
-    ADMIN, CONNECTION, COUNTS_KEYS, CommandTable, DANGEROUS, Doc, FAST, KEYSPACE, LOADING, Merge,
-    NEEDS_ORDER, NOSCRIPT, NodeCall, PLAIN, READONLY, Run, SENTINEL, STALE, SessionCall, Spec,
-    Split, TableScope, WRITE, data, doc_of_group, help,
+    ADMIN, CONNECTION, COUNTS_KEYS, CommandGroup, CommandTable, DANGEROUS, Doc, FAST, KEYSPACE,
+    LOADING, Merge, NEEDS_ORDER, NOSCRIPT, NodeCall, PLAIN, READONLY, Run, SENTINEL, STALE,
+    SessionCall, Spec, Split, TableScope, WRITE, data, doc_of_group, help,
 };
 use super::describe::{describe, getkeys, getkeysandflags};
 use super::error::{CommandResult, SYNTAX};
@@ -309,8 +309,7 @@ fn document(spec: &Spec, name: &str, reply: &mut Reply<'_>) {
 /// The `FILTERBY` option of `COMMAND LIST`.
 enum Filter<'a> {
     All,
-    /// A filter by module. It matches nothing, because Quorate has no modules.
-    Module,
+    Module(&'a [u8]),
     Category(&'a [u8]),
     Pattern(&'a [u8]),
 }
@@ -319,7 +318,10 @@ impl Filter<'_> {
     fn matches(&self, spec: &Spec, name: &str) -> bool {
         match self {
             Filter::All => true,
-            Filter::Module => false,
+            Filter::Module(name) => matches!(
+                spec.doc.group,
+                CommandGroup::Type(kind) if kind.module().is_some_and(|codec| codec.module.as_bytes() == *name)
+            ),
             Filter::Category(category) => {
                 spec.categories().any(|name| name.as_bytes()[1..].eq_ignore_ascii_case(category))
             }
@@ -336,7 +338,7 @@ fn command_list(call: SessionCall<'_>, reply: &mut Reply<'_>) -> CommandResult {
     };
     let filter = match argv.len() {
         2 => Filter::All,
-        5 if by("module") => Filter::Module,
+        5 if by("module") => Filter::Module(argv.get(4)),
         5 if by("aclcat") => Filter::Category(argv.get(4)),
         5 if by("pattern") => Filter::Pattern(pattern(argv.get(4))?),
         _ => return Err(SYNTAX),

@@ -18,14 +18,15 @@ use quorate_base::meter::MeteredIterator;
 use quorate_batch::machine::Answered;
 use quorate_store::collection::SET_ENTRIES;
 use quorate_store::fields::MemberSet;
-use quorate_store::large::Large;
 use quorate_store::number::parse_int;
 use quorate_store::set::SetRef;
 use quorate_store::tables::Expires;
+use quorate_store::value::Large;
 use quorate_store::value::ValueBuf;
+use quorate_store::value::ValueType;
 use std::collections::BTreeSet;
 
-doc_of_group!(Set);
+doc_of_group!(Type(ValueType::Set));
 
 /// The flags of the commands that combine sets, which scan their inputs.
 const COMBINES: Flags = READONLY | RETURNS_VALUES | SCANS_VALUES;

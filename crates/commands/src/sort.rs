@@ -357,7 +357,7 @@ fn elements(call: &mut Call<'_>) -> Result<(Vec<Vec<u8>>, bool), WrongType> {
             let set = SortedSetRef::of(value)?;
             Ok((set.iter().metered().map(|(member, _)| member.to_vec()).collect(), false))
         }
-        ValueType::String | ValueType::Hash | ValueType::Stream => Err(WrongType),
+        _ => Err(WrongType),
     }
 }
 

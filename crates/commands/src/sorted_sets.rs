@@ -28,6 +28,7 @@ use quorate_store::number::parse_int;
 use quorate_store::packed::Text;
 use quorate_store::sorted_set::{SortedSetMut, SortedSetRef};
 use quorate_store::tables::KeyRef;
+use quorate_store::value::ValueType;
 use ranges::{
     zcount, zlexcount, zrange, zrangebylex, zrangebyscore, zrangestore, zremrangebylex,
     zremrangebyrank, zremrangebyscore, zrevrange, zrevrangebylex, zrevrangebyscore,
@@ -36,7 +37,7 @@ use smallvec::SmallVec;
 use std::collections::BTreeSet;
 use std::ops::{Deref, Range};
 
-doc_of_group!(SortedSet);
+doc_of_group!(Type(ValueType::SortedSet));
 
 const READS: Flags = READONLY | FAST;
 const LISTS: Flags = READONLY | RETURNS_VALUES;

@@ -20,16 +20,17 @@ use self::name::{FoldedName, NameRow};
 use super::argv::Argv;
 use super::audit::AuditedAction;
 use super::{
-    acl, admin, bits, blocking, catalog, cluster, connection, diagnostics, dump, eventual, fence,
-    geo, hashes, hyperloglog, iteration, keys, lcs, lists, migrate, object, persistence, pubsub,
-    rename, scripts, server, sets, sort, sorted_sets, streams, strings, waits, watch,
+    acl, admin, bits, blocking, bloom, catalog, cluster, connection, diagnostics, dump, eventual,
+    fence, geo, hashes, hyperloglog, iteration, json, keys, lcs, lists, migrate, object,
+    persistence, pubsub, rename, scripts, server, sets, sort, sorted_sets, streams, strings, waits,
+    watch,
 };
 use quorate_base::ids::TableIndex;
 use quorate_batch::OpCode;
 
 /// The specs of all client commands, one slice per module. If two names collide in the name index,
 /// the later one needs a second probe, so add rare commands at the end.
-const GROUPS: [&[Spec]; 30] = [
+const GROUPS: &[&[Spec]] = &[
     connection::COMMANDS,
     server::COMMANDS,
     admin::COMMANDS,
@@ -60,10 +61,12 @@ const GROUPS: [&[Spec]; 30] = [
     scripts::COMMANDS,
     acl::COMMANDS,
     fence::COMMANDS,
+    json::COMMANDS,
+    bloom::COMMANDS,
 ];
 
 /// The specs of internal operations, which clients cannot call by name.
-const OPERATIONS: [&[Spec]; 11] = [
+const OPERATIONS: &[&[Spec]] = &[
     standby::OPERATIONS,
     scripts::OPERATIONS,
     crate::seal::OPERATIONS,
@@ -75,6 +78,7 @@ const OPERATIONS: [&[Spec]; 11] = [
     guarded::OPERATIONS,
     eventual::OPERATIONS,
     sorted_sets::OPERATIONS,
+    json::OPERATIONS,
 ];
 
 /// Returns all top-level commands, group by group.
@@ -381,7 +385,13 @@ mod tests {
             );
             match data.split {
                 Split::Single | Split::Quorum => assert_eq!(spec.keys.count(9), 1, "{name}"),
-                Split::PerKey(_) => assert_eq!(spec.keys.last, -1, "{name}"),
+                // The effects of a write are recorded per key, without any arguments after the last key's.
+                Split::PerKey(_) => {
+                    assert!(
+                        spec.keys.last == -1 || spec.keys.last < 0 && !spec.has(WRITE),
+                        "{name}"
+                    );
+                }
                 Split::Gather => {
                     assert!(spec.keys.count(9) > 0 || data.visit_keys.is_some(), "{name}");
                 }

@@ -1,12 +1,13 @@
 //! Stream commands. This module handles entries and the argument parsing that stream commands
 //! share. Multi-stream reads are in [`read`], consumer groups in [`groups`], deletions that
-//! consider the groups in [`references`], and `XINFO` in [`info`].
+//! consider the groups in [`references`], idempotent producers in [`idempotence`], and `XINFO` in [`info`].
 //!
 //! An auto-generated entry ID is derived from the operation's timestamp, so it is the same on every
 //! replica. Approximate trimming removes whole blocks of entries, so replicas also need the same
 //! block size. The operation carries any non-default size ([`with_block_size`]).
 
 mod groups;
+mod idempotence;
 mod info;
 pub(super) mod read;
 mod references;
@@ -19,18 +20,20 @@ use super::command::{
 };
 use super::error::{CommandError, CommandResult, SYNTAX, clip, wrong_arity_text};
 use super::key_spec::{KEY, Keys, NO_KEYS};
-use super::properties::{BlockingForm, ChangeProof, VARYING, events};
+use super::properties::{BlockingForm, ChangeProof, ChangedKey, KeyEvents, VARYING, events};
 use super::reply::Reply;
 use super::{codes, key_spec as key};
+use idempotence::Idempotence;
 use quorate_base::ids::Millis;
 use quorate_base::meter::MeteredIterator;
 use quorate_batch::Args;
 use quorate_store::events::event;
 use quorate_store::number::parse_int;
-use quorate_store::stream::{BlockSize, EntryId, Stream, StreamEntry, Trim};
+use quorate_store::stream::{BlockSize, EntryId, MessageRecord, Stream, StreamEntry, Trim};
+use quorate_store::value::ValueType;
 use references::References;
 
-doc_of_group!(Stream);
+doc_of_group!(Type(ValueType::Stream));
 
 /// One key, which follows the subcommand.
 const KEY_AFTER_SUBCOMMAND: Keys = Keys { first: 2, last: 2, step: 1 };
@@ -48,13 +51,15 @@ pub(super) const COMMANDS: &[Spec] = &[
         events: Some(|change| if change.entries.is_lt() { events!["", "xdel"] } else { events![""] }), ..PLAIN },
     Spec { name: "xadd", arity: -5, flags: WRITE | DENYOOM | FAST | STREAM_BLOCKS | STREAM_EVENTS, keys: KEY, run: data(codes::XADD, xadd, Split::Single),
         doc: doc("5.0.0", "O(1), plus O(N) to trim N entries", "Adds an entry to a stream.",
-            "key [NOMKSTREAM] [KEEPREF | DELREF | ACKED] [<MAXLEN | MINID> [= | ~] threshold [LIMIT count]] <* | id> field value [field value ...]"),
+            "key [NOMKSTREAM] [KEEPREF | DELREF | ACKED] [IDMPAUTO pid | IDMP pid iid] [<MAXLEN | MINID> [= | ~] threshold [LIMIT count]] <* | id> field value [field value ...]"),
         key_specs: &[key::all(key::ALTER).noted("UPDATE instead of INSERT because of the optional trimming feature")], tips: VARYING,
-        events: Some(|change| if change.entries.is_gt() { events!["xadd"] } else { events!["xadd", "xtrim"] }),
-        proof: ChangeProof::NonNil, ..PLAIN },
+        events: Some(xadd_events), proof: ChangeProof::NonNil, ..PLAIN },
     Spec { name: "xautoclaim", arity: -6, flags: WRITE | FAST | RETURNS_VALUES | STREAM_EVENTS, keys: KEY, run: data(codes::XAUTOCLAIM, groups::xautoclaim, Split::Single),
         doc: doc("6.2.0", "O(1) if COUNT is small", "Scans for idle pending entries and transfers them to a consumer.", "key group consumer min-idle-time start [COUNT count] [JUSTID]"),
         key_specs: &[key::all(key::CUT)], tips: VARYING, reads_key: |_, _| true, ..PLAIN },
+    Spec { name: "xcfgset", arity: -2, flags: WRITE | FAST, keys: KEY, run: data(codes::XCFGSET, idempotence::xcfgset, Split::Single),
+        doc: doc("8.6.0", "O(N), where N is the number of records that a change forgets", "Sets how long and how many messages of each idempotent producer a stream remembers.",
+            "key [IDMP-DURATION idmp-duration] [IDMP-MAXSIZE idmp-maxsize]"), ..PLAIN },
     Spec { name: "xclaim", arity: -6, flags: WRITE | FAST | RETURNS_VALUES | STREAM_EVENTS, keys: KEY, run: data(codes::XCLAIM, groups::xclaim, Split::Single),
         doc: doc("5.0.0", "O(N log(M)), where N is the number of IDs and M the number of pending entries", "Transfers the given pending entries to a consumer.",
             "key group consumer min-idle-time id [id ...] [IDLE ms] [TIME unix-time-milliseconds] [RETRYCOUNT count] [FORCE] [JUSTID] [LASTID lastid]"),
@@ -67,11 +72,16 @@ pub(super) const COMMANDS: &[Spec] = &[
         key_specs: &[key::all(key::CUT)], events: Some(|change| if change.entries.is_lt() { events!["", "xdel"] } else { events![""] }), ..PLAIN },
     Spec { name: "xgroup", arity: -2, flags: 0, keys: NO_KEYS, run: Run::Container { subcommands: XGROUP, bare: None },
         doc: doc("5.0.0", "Depends on the subcommand", "Groups the subcommands for consumer groups.", ""), ..PLAIN },
+    Spec { name: "xidmprecord", arity: 5, flags: WRITE | DENYOOM | FAST, keys: KEY, run: data(codes::XIDMPRECORD, idempotence::xidmprecord, Split::Single),
+        doc: doc("8.6.2", "O(log(N)), where N is the number of records", "Records an existing entry as a message of an idempotent producer.", "key pid iid stream-id"), ..PLAIN },
     Spec { name: "xinfo", arity: -2, flags: 0, keys: NO_KEYS, run: Run::Container { subcommands: XINFO, bare: None },
         doc: doc("5.0.0", "Depends on the subcommand", "Groups the subcommands for inspecting streams.", ""), ..PLAIN },
     Spec { name: "xlen", arity: 2, flags: READONLY | FAST, keys: KEY, run: data(codes::XLEN, xlen, Split::Single),
         doc: doc("5.0.0", "O(1)", "Returns the number of entries in a stream.", "key"),
         key_specs: &[key::all(key::METADATA_READ)], ..PLAIN },
+    Spec { name: "xnack", arity: -7, flags: WRITE | FAST, keys: KEY, run: data(codes::XNACK, groups::xnack, Split::Single),
+        doc: doc("8.8.0", "O(N log(M)), where N is the number of IDs and M the number of pending entries", "Releases pending entries, so that any consumer may claim them at once.",
+            "key group <SILENT | FAIL | FATAL> IDS numids id [id ...] [RETRYCOUNT count] [FORCE]"), ..PLAIN },
     Spec { name: "xpending", arity: -3, flags: READONLY, keys: KEY, run: data(codes::XPENDING, groups::xpending, Split::Single),
         doc: doc("5.0.0", "O(N), where N is the number of entries examined", "Lists or summarizes the pending entries of a consumer group.",
             "key group [[IDLE min-idle-time] start end count [consumer]]"),
@@ -276,17 +286,20 @@ struct Trimming {
 }
 
 /// The options of `XADD` and `XTRIM`.
-struct AddOptions {
+struct AddOptions<'a> {
     block: BlockSize,
     trimming: Option<Trimming>,
     references: Option<References>,
     /// Whether `NOMKSTREAM` forbids creating the stream.
     no_create: bool,
+    idempotence: Option<Idempotence<'a>>,
+    /// Whether [`REPLICATED`] was given.
+    is_replicated: bool,
     /// The index of `XADD`'s entry ID argument, which is the first argument after the options.
     id: usize,
 }
 
-impl AddOptions {
+impl AddOptions<'_> {
     /// Trims the stream, and returns the number of entries removed. As in Redis, `DELREF` and
     /// `ACKED` trim exactly even with `~`.
     fn trim(&self, stream: &mut Stream) -> u64 {
@@ -305,6 +318,11 @@ const TRIMMED_BLOCKS_MAX: u64 = 100;
 /// The option of `XADD` and `XTRIM` that carries the block size: `NODESIZE entries bytes`.
 const NODE_SIZE: &[u8] = b"nodesize";
 
+/// The option of `XADD` with which `admin follow` applies an idempotent `XADD` that a Redis primary
+/// has already run. The primary's decision stands, whatever records this stream has: a new explicit
+/// ID is added and recorded, and `*` or an old ID is a duplicate.
+pub const REPLICATED: &[u8] = b"replicated";
+
 /// Returns an `XADD` or `XTRIM` with the option `NODESIZE` added, or `None` if `size` is the
 /// default and the request needs no change.
 ///
@@ -322,7 +340,7 @@ pub fn with_block_size(argv: Argv<'_>, size: BlockSize) -> Option<ArgvBuf> {
     Some(sized)
 }
 
-/// The longest name of a group or consumer. The encoding of a stream repeats a group's name for
+/// The longest name of a group, consumer, producer or message. The encoding of a stream repeats a group's name for
 /// each consumer, so without a limit a small stream could exceed the size of a snapshot block.
 pub(super) const NAME_BYTES_MAX: usize = 1024;
 
@@ -335,13 +353,15 @@ fn checked_name(name: &[u8]) -> CommandResult<&[u8]> {
     Ok(name)
 }
 
-fn add_options(call: &Call<'_>, adds: bool) -> CommandResult<AddOptions> {
+fn add_options<'a>(call: &Call<'a>, adds: bool) -> CommandResult<AddOptions<'a>> {
     let args = call.args;
     let mut options = AddOptions {
         block: BlockSize::MAX,
         trimming: None,
         references: None,
         no_create: false,
+        idempotence: None,
+        is_replicated: false,
         id: 0,
     };
     let mut limit = None;
@@ -385,10 +405,24 @@ fn add_options(call: &Call<'_>, adds: bool) -> CommandResult<AddOptions> {
         {
             options.references = Some(references);
             at += 1;
-        } else if adds && (is(b"idmp") || is(b"idmpauto")) {
-            return Err(super::unsupported::IDMP.into());
+        } else if adds && let Some(width) = Idempotence::width(args, at) {
+            if options.idempotence.is_some() {
+                return Err("ERR syntax error, IDMP/IDMPAUTO specified multiple times".into());
+            }
+            options.idempotence = Some(Idempotence::parse(args, at, width)?);
+            at += width;
+        } else if adds && is(REPLICATED) {
+            options.is_replicated = true;
+            at += 1;
         } else if adds {
             parse_partial_id(arg, 0)?;
+            if options.idempotence.is_some() && !options.is_replicated {
+                return Err(
+                    "ERR syntax error, IDMP/IDMPAUTO can be used only with auto-generated \
+                            IDs"
+                    .into(),
+                );
+            }
             break;
         } else {
             return Err(SYNTAX);
@@ -440,11 +474,24 @@ fn xadd(call: &mut Call<'_>) -> CommandResult {
         return Err("ERR The ID specified in XADD must be greater than 0-0".into());
     }
     let fields = (first..args.len()).step_by(2).map(|at| (args.get(at), args.get(at + 1)));
+    let message = options.idempotence.map(|one| (one.producer, one.message(fields.clone())));
     let added = call.tables.edit_stream(call.key(), |stream| {
         if options.no_create && stream.get().is_none() {
             return Ok(None);
         }
         let last = stream.get().map_or(EntryId::MIN, |stream| stream.log().last_id());
+        if let Some((producer, message)) = &message {
+            let known = stream.get().and_then(|one| one.producers()?.find(producer, message, now));
+            let is_new = |(ms, seq): (u64, Option<u64>)| (ms, seq) > (last.ms, Some(last.seq));
+            let is_duplicate = match options.is_replicated {
+                true => !requested.is_some_and(is_new),
+                false => known.is_some(),
+            };
+            if is_duplicate {
+                stream.get_or_create().producers_mut().count_duplicate();
+                return Ok(known.or(Some(last)));
+            }
+        }
         if last == EntryId::MAX {
             return Err(
                 "ERR The stream has exhausted the last possible ID, unable to add more items"
@@ -461,6 +508,12 @@ fn xadd(call: &mut Call<'_>) -> CommandResult {
         let stream = stream.get_or_create();
         stream.log_mut().append_in_blocks_of(options.block, id, fields);
         options.trim(stream);
+        if stream.producers().is_some() {
+            stream.producers_mut().free_expired(now);
+        }
+        if let Some((producer, message)) = &message {
+            stream.producers_mut().add(MessageRecord { producer, message, id });
+        }
         Ok(Some(id))
     })??;
     match added {
@@ -468,6 +521,14 @@ fn xadd(call: &mut Call<'_>) -> CommandResult {
         None => call.reply.nil(),
     }
     Ok(())
+}
+
+fn xadd_events(change: &ChangedKey<'_>) -> KeyEvents {
+    match change.has_new_id {
+        false => events![""],
+        true if change.entries.is_gt() => events!["xadd"],
+        true => events!["xadd", "xtrim"],
+    }
 }
 
 fn xtrim(call: &mut Call<'_>) -> CommandResult {

@@ -1,6 +1,7 @@
 //! String commands.
 
 mod compare;
+mod increx;
 pub(super) mod msetex;
 
 use super::argv::{Argv, integer};
@@ -23,8 +24,9 @@ use quorate_batch::Args;
 use quorate_store::events::event;
 use quorate_store::number::parse_int;
 use quorate_store::tables::{Encoding, Expires};
+use quorate_store::value::ValueType;
 
-doc_of_group!(String);
+doc_of_group!(Type(ValueType::String));
 
 #[rustfmt::skip]
 pub(super) const COMMANDS: &[Spec] = &[
@@ -80,6 +82,11 @@ pub(super) const COMMANDS: &[Spec] = &[
     Spec { name: "incrbyfloat", arity: 3, flags: WRITE | DENYOOM | FAST, keys: KEY, run: data(codes::INCRBYFLOAT, incrbyfloat, Split::Single),
         doc: doc("2.6.0", "O(1)", "Adds a floating-point number to a value. A missing key counts as 0.", "key increment"),
         key_specs: &[key::all(key::CHANGE)], proof: ChangeProof::NonNil, ..PLAIN },
+    Spec { name: "increx", arity: -2, flags: WRITE | DENYOOM | FAST, keys: KEY, run: data(codes::INCREX, increx::increx, Split::Single),
+        doc: doc("8.8.0", "O(1)", "Adds an amount to a number within bounds, and optionally sets or clears its expiry.",
+            "key [BYFLOAT float | BYINT integer] [SATURATE] [LBOUND lowerbound] [UBOUND upperbound] \
+             [EX seconds | PX milliseconds | EXAT unix-time-seconds | PXAT unix-time-milliseconds | PERSIST] [ENX]"),
+        key_specs: &[key::all(key::CHANGE)], events: Some(increx::events), expiry: increx::expiry_option, ..PLAIN },
     Spec { name: "mget", arity: -2, flags: READONLY | FAST | RETURNS_VALUES, keys: KEYS, run: data(codes::MGET, mget, Split::PerKey(Merge::Array)),
         doc: doc("1.0.0", "O(N), where N is the number of keys", "Returns the string values of several keys atomically.", "key [key ...]"),
         eventual: EventualUse::Value, ..PLAIN },

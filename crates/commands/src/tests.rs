@@ -12,6 +12,7 @@ use super::gather::Gather;
 use super::node_query::{NodeQuery, WorkerRequest, WorkerResponse};
 use super::plan::{Plan, ReplyLayout, RoutingContext, plan, route_one};
 use super::reply::Reply;
+use super::spec::CommandGroup;
 use super::stats::NodeStats;
 use super::{Redis, resolve, spec};
 use quorate_base::ids::{Millis, PartitionId, TableIndex};
@@ -356,6 +357,31 @@ fn of_three_classes() -> Cluster {
 #[test]
 fn hashes() {
     script("hashes");
+}
+
+#[test]
+fn json() {
+    script("json");
+}
+
+#[test]
+fn bloom() {
+    script("bloom");
+}
+
+#[test]
+fn queues() {
+    script("queues");
+}
+
+#[test]
+fn a_producer_may_repeat_a_name_once_its_record_has_expired() {
+    let mut cluster = Cluster::new(1);
+    for (elapsed, length) in [(0, 1), (99_999, 1), (1, 2)] {
+        cluster.now.0 += elapsed;
+        cluster.execute(&["xadd", "s", "idmp", "p", "m", "*", "f", "v"]);
+        assert_eq!(cluster.execute(&["xlen", "s"]).0, format!(":{length}\r\n").as_bytes());
+    }
 }
 
 #[test]
@@ -820,6 +846,15 @@ fn reference() -> String {
         match ours.get(name) {
             Some(spec) => have.push(format!("| {shown} | {} |", spec.doc.summary)),
             None => lack.push(shown),
+        }
+    }
+    for (name, spec) in &ours {
+        if let CommandGroup::Type(kind) = spec.doc.group
+            && kind.module().is_some()
+        {
+            theirs.push(name.clone());
+            let row = format!("| `{}` | {} |", name.to_uppercase(), spec.doc.summary);
+            groups.entry(kind.info().group).or_default().0.push(row);
         }
     }
     let mut page = String::from(

@@ -12,6 +12,7 @@ use quorate_store::hash::HashRef;
 use quorate_store::key_state::HeldValue;
 use quorate_store::number::parse_int;
 use quorate_store::tables::KeyRef;
+use quorate_store::value::ValueType;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The running time in milliseconds below which expiries are not postponed, unless it reaches a
@@ -48,7 +49,7 @@ impl ScriptTtls {
         self.expiries.insert(expiry);
         let ms = expiry.0.saturating_sub(timestamp.0);
         self.shortest_ms = Some(self.shortest_ms.map_or(ms, |shortest| shortest.min(ms)));
-        if spec.doc.group == CommandGroup::Hash {
+        if spec.doc.group == CommandGroup::Type(ValueType::Hash) {
             let key = (op.head.table, op.args.get(0).to_vec());
             self.fields.entry(key).or_default().extend(op.args.iter().map(<[u8]>::to_vec));
         }

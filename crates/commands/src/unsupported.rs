@@ -55,9 +55,6 @@ pub(crate) const UNSUPPORTED: &[(&str, &str)] = &[
     ("COMMANDLOG", "use SLOWLOG"),
     ("SCRIPT SHOW", "use functions, whose source FUNCTION LIST WITHCODE returns"),
     ("HOTKEYS", "use `redis-cli --hotkeys`"),
-    ("INCREX", "use INCRBY and EXPIRE in MULTI or a script"),
-    ("XNACK", "use XCLAIM with IDLE to offer an entry to other consumers"),
-    ("XCFGSET, XIDMPRECORD", "give XADD an explicit ID to make it idempotent"),
     (
         "ARCOUNT, ARDEL, ARDELRANGE, ARGET, ARGETRANGE, ARGREP, ARINFO, ARINSERT, ARLASTITEMS, \
          ARLEN, ARMGET, ARMSET, ARNEXT, AROP, ARRING, ARSCAN, ARSEEK, ARSET",
@@ -72,10 +69,12 @@ pub(crate) const UNSUPPORTED: &[(&str, &str)] = &[
 
 /// Rows of glob patterns for the commands of the modules that Redis 8 includes, and the advice.
 const MODULES: &[(&str, &str)] = &[
-    ("json.*", "store documents as strings or hashes, and edit them with cjson in a script"),
     ("ft.*", "keep search indexes in Redis, or maintain an index in a sorted set"),
     ("ts.*", "use a stream or a sorted set instead of a time series"),
-    ("bf.* cf.* cms.* topk.* tdigest.*", "use a set, a sorted set, a bitmap or a HyperLogLog"),
+    (
+        "cf.* cms.* topk.* tdigest.*",
+        "use a Bloom filter, a set, a sorted set, a bitmap or a HyperLogLog",
+    ),
 ];
 
 /// Builds the error for an option that Quorate lacks.
@@ -88,8 +87,7 @@ macro_rules! lacks {
 pub(crate) const BYPOLYGON: &str = lacks!("BYPOLYGON", "use BYBOX, and filter the result");
 pub(crate) const HSETEX_CONDITION: &str =
     lacks!("NX or XX in HSETEX", "use FNX or FXX, or check EXISTS in a script");
-pub(crate) const IDMP: &str =
-    lacks!("IDMP or IDMPAUTO", "give XADD an explicit ID to make it idempotent");
+pub(crate) const JSON_FORMAT: &str = lacks!("FORMAT", "omit it, and parse the JSON text");
 pub(crate) const NOSCORES: &str = lacks!("NOSCORES", "omit it, and skip the scores in the reply");
 pub(crate) const SHUTDOWN_MODE: &str =
     lacks!("SAFE or FAILOVER", "use plain SHUTDOWN, which first transfers the node's leaderships");
@@ -112,10 +110,11 @@ const SETTINGS: &[(&str, &str)] = &[
     ("commandlog-*", "use `slowlog-log-slower-than` and `slowlog-max-len`"),
     ("log-*", "set `log.format` in cluster.yaml, and restart"),
     ("array-*", "use a list or a hash instead of an array"),
-    ("stream-idmp-*", "give XADD an explicit ID to make it idempotent"),
+    ("stream-idmp-*", "set the limits of each stream with XCFGSET"),
     ("key-memory-histograms", "use `redis-cli --memkeys`"),
     ("rdma-* mptcp socket-mark-id bind-source-addr", "use plain TCP, and route it in the kernel"),
-    ("search-* search.* json.* ts-* bf-* cf-* vset-*", "there are no modules, so omit the setting"),
+    ("bf-*", "give the options to BF.RESERVE or BF.INSERT"),
+    ("search-* search.* json.* ts-* cf-* vset-*", "there are no modules, so omit the setting"),
     ("logfile syslog-* crash-*", "a node logs to standard error, so redirect that"),
     (
         "daemonize pidfile supervised oom-score-adj* *[-_]cpulist *proc-title* shutdown-*",

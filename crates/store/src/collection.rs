@@ -9,9 +9,9 @@
 
 use crate::journal::EditJournal;
 use crate::key::KeyHasher;
-use crate::large::Large;
 use crate::stream::BlockSize;
-use crate::value::{Encoding, ValueType, WrongType};
+use crate::value::Large;
+use crate::value::{Encoding, Value, ValueType, WrongType};
 use quorate_base::ids::Millis;
 
 /// The size limits for packed collections. They correspond to Redis settings and have the same
@@ -113,16 +113,15 @@ impl Draft<'_> {
         }
     }
 
-    /// Returns whether the collection is empty, in which case its key is removed. A stream never
-    /// counts as empty.
+    /// Returns whether the collection is empty, in which case its key is removed.
     #[inline]
     pub fn is_empty(&self) -> bool {
         match &self.form {
-            Form::Packed(Encoding::IntSet, bytes) => bytes.len() <= 1,
-            Form::Packed(_, bytes) => matches!(bytes[..], [] | [0, 0, ..]),
-            // A stream stays even without entries, because it may have consumer groups.
-            Form::Large(Large::Stream(_)) | Form::Grown(_) => false,
-            Form::Large(large) => large.is_empty(),
+            Form::Packed(encoding, bytes) => {
+                bytes.is_empty() || Value::Encoded(*encoding, bytes).is_empty_collection()
+            }
+            Form::Large(large) => Value::Large(large).is_empty_collection(),
+            Form::Grown(_) => false,
         }
     }
 }

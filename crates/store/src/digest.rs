@@ -7,10 +7,10 @@
 //!
 //! The digest detects accidents, such as a flipped bit or a skipped write. It is not cryptographic.
 
-use crate::encoding::ValueType;
 use crate::item::ItemRef;
-use crate::large::Large;
+use crate::value::Large;
 use crate::value::Value;
+use crate::value::ValueType;
 use quorate_base::ids::TableIndex;
 use xxhash_rust::xxh3::xxh3_64;
 

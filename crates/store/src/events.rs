@@ -120,6 +120,20 @@ pub const EVENTS: &[(&str, u8)] = &[
     ("xgroup-destroy", b't'),
     ("xgroup-createconsumer", b't'),
     ("xgroup-delconsumer", b't'),
+    ("json.set", b'd'),
+    ("json.mset", b'd'),
+    ("json.merge", b'd'),
+    ("json.del", b'd'),
+    ("json.clear", b'd'),
+    ("json.toggle", b'd'),
+    ("json.numincrby", b'd'),
+    ("json.nummultby", b'd'),
+    ("json.numpowby", b'd'),
+    ("json.strappend", b'd'),
+    ("json.arrappend", b'd'),
+    ("json.arrinsert", b'd'),
+    ("json.arrpop", b'd'),
+    ("json.arrtrim", b'd'),
 ];
 
 /// Returns the code of the named event. In a constant, an unknown name is a compile error.

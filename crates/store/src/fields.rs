@@ -154,6 +154,11 @@ impl Fields {
         scan(&self.tree, cursor, budget, &mut |element| visit(element.into()))
     }
 
+    /// Visits the fields from the cursor `from` until `visit` returns false. Returns the next cursor, if any.
+    pub(crate) fn walk(&self, from: u32, mut visit: impl FnMut(Field<'_>) -> bool) -> Option<u32> {
+        self.tree.walk(from, usize::MAX, |element| visit(element.into()))
+    }
+
     /// Returns a uniformly random field, which may have expired. Another replica may choose another.
     pub fn sample(&self, random: u64) -> Option<Field<'_>> {
         self.tree.nth_stored(rank(self.len(), random)).map(Field::from)

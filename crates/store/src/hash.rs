@@ -8,8 +8,8 @@
 use crate::collection::{Draft, Form};
 use crate::fields::Fields;
 use crate::key::KeyHasher;
-use crate::large::Large;
 use crate::packed::{Element, Packed, PackedMut, Text};
+use crate::value::Large;
 use crate::value::{Encoding, Value, WrongType};
 use quorate_base::ids::Millis;
 

@@ -23,11 +23,11 @@
 //! allocator. A reference to the header would not permit access to the bytes after it.
 
 use crate::access_stats::AccessStats;
-use crate::encoding::{ENCODING_BITS, Encoding};
-use crate::large::Large;
 pub use crate::memory::VALUE_BYTES_MAX;
 use crate::memory::{class, prefetch};
 use crate::relocation::{Relocate, Walk};
+use crate::value::Large;
+use crate::value::types::{ENCODING_BITS, Encoding};
 use crate::value::{Value, ValueBuf};
 use quorate_base::ids::Millis;
 use std::alloc::{Layout, alloc, dealloc, handle_alloc_error, realloc};

@@ -5,7 +5,7 @@
 //! long as the `ZADD` itself. Most edits change one member, so the journal saves that member's old
 //! state instead. It falls back on a clone once the edit turns out to be larger.
 
-use crate::large::Large;
+use crate::value::Large;
 use quorate_base::ids::Millis;
 use smallvec::SmallVec;
 
@@ -102,7 +102,7 @@ impl MemberData {
             },
             Large::SortedSet(set) => set.score(member).map(MemberData::Score),
             Large::Set(members) => members.contains(member).then_some(MemberData::InSet),
-            Large::List(_) | Large::Stream(_) => return None,
+            _ => return None,
         })
     }
 }

@@ -41,21 +41,20 @@
 //! | Area | Modules |
 //! | --- | --- |
 //! | Keys | [`tables`], [`table`], [`item`], [`key_state`] |
-//! | Values | [`value`], [`collection`], [`builder`], [`packed`], [`large`], [`fields`], `journal` |
-//! | Collection types | [`hash`], [`list`], [`set`], [`sorted_set`], [`stream`], [`stream_edit`] |
+//! | Values | [`value`], [`value::descriptor`], [`collection`], [`builder`], [`packed`], [`fields`], `journal` |
+//! | Collection types | [`hash`], [`list`], [`set`], [`sorted_set`], [`stream`], [`stream_edit`], [`value::types::json`], [`value::types::bloom`] |
 //! | Snapshot blocks and backup images | [`pages`], [`image`] |
 //! | `WATCH`, blocked clients and keyspace events | [`watches`], [`waiters`], [`events`] |
 //! | Eviction | [`eviction`], [`access_stats`] |
 //! | Defragmentation | [`relocation`] |
 //! | Eventually consistent tables | [`eventual`] |
-//! | Utilities | [`glob`], [`number`], [`popcount`], [`varint`] |
+//! | Utilities | [`glob`], [`murmur`], [`number`], [`popcount`], [`varint`] |
 
 pub mod access_stats;
 pub mod builder;
 pub mod collection;
 mod cursor;
 mod digest;
-mod encoding;
 pub mod events;
 pub mod eventual;
 pub mod eviction;
@@ -67,10 +66,10 @@ pub mod item;
 mod journal;
 mod key;
 pub mod key_state;
-pub mod large;
 pub mod list;
 mod long_list;
 mod memory;
+pub mod murmur;
 pub mod number;
 pub mod packed;
 pub mod pages;
@@ -78,6 +77,8 @@ pub mod popcount;
 pub mod relocation;
 pub mod set;
 mod shared;
+mod shared_map;
+mod shared_tree;
 mod sorted;
 pub mod sorted_set;
 pub mod stream;

@@ -1,10 +1,10 @@
 //! The list type: a common interface to the packed and large encodings.
 
 use crate::collection::{Draft, Form};
-use crate::large::Large;
 pub use crate::long_list::ListEnd;
 use crate::long_list::{ListElements, LongList};
 use crate::packed::{Element, Iter, Packed, PackedMut};
+use crate::value::Large;
 use crate::value::{Encoding, Value, WrongType};
 use std::ops::Range;
 

@@ -26,7 +26,7 @@
 
 use crate::item::{ItemRef, KEY_BYTES_MAX, VALUE_BYTES_MAX};
 use crate::key::KeyHasher;
-use crate::large::Large;
+use crate::value::Large;
 use crate::value::{Encoding, Value};
 use quorate_base::error::Damaged;
 use quorate_base::ids::{Millis, TableIndex};

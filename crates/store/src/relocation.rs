@@ -132,7 +132,7 @@ impl Walk {
     }
 }
 
-/// Implements [`Relocate`] for types that own no block.
+/// Implements [`Relocate`] for types that own no block, or only shared ones.
 macro_rules! without_blocks {
     ($($name:ty),*) => {
         $(impl Relocate for $name {
@@ -141,7 +141,9 @@ macro_rules! without_blocks {
     };
 }
 
-without_blocks!(u8, u32, usize);
+pub(crate) use without_blocks;
+
+without_blocks!((), u8, u32, u64, usize);
 
 impl<T: Relocate> Relocate for [T] {
     fn relocate(&mut self, walk: &mut Walk) {

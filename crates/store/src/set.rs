@@ -3,9 +3,9 @@
 use crate::collection::{Draft, Form, SET_ENTRIES, SET_VALUE};
 use crate::fields::{MemberSet, pick_from, rank};
 use crate::key::KeyHasher;
-use crate::large::Large;
 use crate::packed::intset::{IntSet, IntSetMut};
 use crate::packed::{Element, Packed, PackedMut, Text};
+use crate::value::Large;
 use crate::value::{Encoding, Value, WrongType};
 
 /// A borrowed set.

@@ -1,9 +1,9 @@
 //! The sorted set type: a common interface to the packed and large encodings.
 
 use crate::collection::{Draft, Form};
-use crate::large::Large;
 use crate::packed::{Element, Packed, PackedMut, Scores, Text};
 use crate::sorted::{Entries, SortedSet};
+use crate::value::Large;
 use crate::value::{Encoding, Value, WrongType};
 use std::ops::{Bound, Range};
 

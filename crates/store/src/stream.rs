@@ -2,13 +2,13 @@
 //!
 //! ```text
 //! Stream -- log ----> tree of blocks of up to 100 entries           (block)
-//!        \
-//!         groups ---> groups by name                                (group)
-//!                     consumers by number, and their numbers by name
-//!                     pending entries by (group, id), (consumer, id) and (group, time, id)
+//!        |- groups -> groups by name                                (group)
+//!        |            consumers by number, and their numbers by name
+//!        |            pending entries by (group, id), (consumer, id) and (group, time, id)
+//!         \ producers records that detect a repeated XADD IDMP      (producers)
 //! ```
 //!
-//! Entries and groups are stored in ordered copy-on-write trees of blocks ([`tree`]). Cloning takes
+//! Entries and groups are stored in ordered copy-on-write trees of blocks ([`crate::shared_tree`]). Cloning takes
 //! constant time, and a later write copies the blocks that it changes, usually a few kilobytes
 //! each, and their ancestors.
 //!
@@ -23,16 +23,16 @@
 mod block;
 mod group;
 mod log;
-mod map;
 mod merge;
 mod piece;
-mod tree;
+mod producers;
 
 pub use block::BlockSize;
 pub use group::{
-    ConsumerGroup, ConsumerNumber, ConsumerRef, Delivery, GroupMut, GroupRef, PendingEntry,
+    ConsumerGroup, ConsumerNumber, ConsumerRef, Delivery, GroupMut, GroupRef, Owner, PendingEntry,
 };
 pub use log::{EntryLog, EntryRange, EntryRangeBack, Trim};
+pub use producers::{MessageRecord, ProducerSummary, Producers, Retention};
 
 use crate::relocation::{Relocate, Walk};
 use crate::varint::{take_bytes, take_varint};
@@ -49,7 +49,7 @@ pub const REFERENCE_CHECKS_MAX: usize = 1 << 20;
 
 /// The largest value of a stream's counters. Replies and Redis payloads hold them as signed
 /// integers.
-pub(crate) const COUNTER_MAX: u64 = i64::MAX as u64;
+pub const COUNTER_MAX: u64 = i64::MAX as u64;
 
 /// Returns `counter + 1`, saturating at [`COUNTER_MAX`].
 #[inline]
@@ -147,6 +147,7 @@ impl<'a> Iterator for EntryFields<'a> {
 pub struct Stream {
     log: EntryLog,
     groups: Option<Box<Groups>>,
+    producers: Option<Box<Producers>>,
 }
 
 impl Stream {
@@ -170,7 +171,24 @@ impl Stream {
 
     /// Returns the heap usage in bytes, excluding the `Stream` struct itself.
     pub fn bytes(&self) -> usize {
-        self.log.bytes() + self.groups.as_ref().map_or(0, |g| g.bytes())
+        let producers = self.producers().map_or(0, Producers::bytes);
+        self.log.bytes() + self.groups.as_ref().map_or(0, |g| g.bytes()) + producers
+    }
+
+    /// Returns the records of idempotent producers, or `None` if the stream never had any.
+    #[inline]
+    pub fn producers(&self) -> Option<&Producers> {
+        self.producers.as_deref()
+    }
+
+    /// Returns the records of idempotent producers for modification.
+    pub fn producers_mut(&mut self) -> &mut Producers {
+        self.producers.get_or_insert_default()
+    }
+
+    /// Returns the settings and counters of idempotent producers.
+    pub fn producer_summary(&self) -> ProducerSummary {
+        self.producers().map(|producers| producers.summary).unwrap_or_default()
     }
 
     /// Returns the entry log.
@@ -285,9 +303,12 @@ impl Stream {
     /// Blocks shared with a clone stay allocated until that clone is freed.
     pub fn shrink(&mut self) -> bool {
         let mut blocks = SHRINK_BLOCKS;
-        if self.log.shrink(&mut blocks) {
+        if self.log.shrink(&mut blocks)
+            || self.producers.as_mut().is_some_and(|producers| producers.shrink(&mut blocks))
+        {
             return true;
         }
+        self.producers = None;
         let left = self.groups.as_mut().is_some_and(|groups| groups.shrink(&mut blocks));
         if !left {
             self.groups = None;
@@ -304,7 +325,7 @@ pub fn idle(now: Millis, since: Millis) -> u64 {
 
 impl Relocate for Stream {
     fn relocate(&mut self, walk: &mut Walk) {
-        walk.parts(&mut [&mut self.log, &mut self.groups]);
+        walk.parts(&mut [&mut self.log, &mut self.groups, &mut self.producers]);
     }
 }
 

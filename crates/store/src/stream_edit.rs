@@ -1,8 +1,8 @@
 //! Mutable access to the stream stored under a key.
 
 use crate::collection::{Draft, Form};
-use crate::large::Large;
 use crate::stream::Stream;
+use crate::value::Large;
 
 /// A mutable view of a key's stream, which may not exist yet.
 pub struct StreamMut<'e>(Draft<'e>);

@@ -49,9 +49,9 @@ mod segment;
 
 use crate::item::{Item, ItemRef};
 use crate::key::slot_in;
-use crate::large::Large;
 use crate::memory::prefetch;
 use crate::relocation::{Relocate, Walk};
+use crate::value::Large;
 pub(crate) use blocks::SlotBlock;
 use cell::Cell;
 pub use copying::CopyPurpose;

@@ -44,10 +44,10 @@ use crate::item::Item;
 pub use crate::item::ItemRef;
 pub use crate::key::{KeyHasher, KeyRef, slot_in};
 use crate::key_state::{HeldValue, KeyState};
-use crate::large::Large;
 use crate::pages::PagedItem;
 pub use crate::table::CopyPurpose;
 use crate::table::{CellPosition, Table};
+use crate::value::Large;
 pub use crate::value::{Encoding, ValueBuf};
 use crate::waiters::WaitTarget;
 pub use accesses::{AccessTracker, TrackedTables};
@@ -270,6 +270,11 @@ impl Tables {
     pub fn has_key(&self, table: TableIndex, key: &[u8], now: Millis) -> bool {
         let (item, now) = (self.stored(table, key), self.expiry.time(now));
         item.is_some_and(|item| !item.is_due(now) || expiry::has_live(item, now))
+    }
+
+    /// Returns whether the key is stored with an expiry, even a past one. It has no side effect.
+    pub fn has_expiry(&self, table: TableIndex, key: &[u8]) -> bool {
+        self.stored(table, key).is_some_and(|item| item.expires().is_some())
     }
 
     /// Returns a copy of the key's current value and expiry as a `KeyState` without events. A key

@@ -5,22 +5,20 @@
 //! key, and precedes the value in snapshots, prepared transactions and messages between nodes. A
 //! transferred value therefore keeps its `OBJECT ENCODING`.
 //!
-//! The number is followed by the value's **content**: the bytes of a string, or the [packed] form
+//! The number is followed by the value's **content**: the bytes of a string, or the [packed](crate::packed) form
 //! of a small collection. A [`Large`] collection is stored in separate allocations and is
 //! serialised in pieces.
+//!
+//! Each type has a [`descriptor`], and a row in the registry in [`types`].
 
-pub use crate::encoding::{Encoding, ValueType};
+pub mod descriptor;
+pub mod types;
+
+pub use self::types::{Encoding, Large, ValueType};
 use crate::eventual::record::Record;
 use crate::key::KeyHasher;
-use crate::large::Large;
-use crate::packed::intset::{self, IntSet};
-use crate::packed::{self, Element, Packed};
 use quorate_base::error::Damaged;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
-
-/// The approximate number of a large collection's elements that one call of
-/// [`Value::visit_elements`] visits.
-const VISITED_ELEMENTS: usize = 256;
 
 impl Encoding {
     /// Validates `content` for this encoding. The content of a large collection must be the output
@@ -29,24 +27,15 @@ impl Encoding {
     /// # Errors
     /// Returns a description of the defect.
     pub fn check(self, content: &[u8]) -> Result<(), Damaged> {
-        match self {
-            Encoding::Plain | Encoding::Float | Encoding::Raw => Ok(()),
-            Encoding::Siblings | Encoding::Pieces => match Record::read_from(content) {
-                Some(_) => Ok(()),
-                None => Err("damaged record in an eventual table".into()),
-            },
-            Encoding::PackedHash => packed::check_pairs(content),
-            Encoding::PackedList => packed::check(content),
-            Encoding::IntSet => intset::check(content),
-            Encoding::PackedSet => packed::check_set(content),
-            Encoding::PackedSortedSet => packed::check_scores(content),
-            Encoding::Hash
-            | Encoding::List
-            | Encoding::Set
-            | Encoding::SortedSet
-            | Encoding::Stream => {
-                Large::read_whole(self, KeyHasher::unseeded(), content).map(|_| ())
+        match self.packed_form() {
+            Some(form) => (form.check)(content),
+            None if self.is_string() => Ok(()),
+            None if self.is_large() => {
+                Large::read_whole(self, KeyHasher::unseeded(), content).map(drop)
             }
+            None => Record::read_from(content)
+                .map(drop)
+                .ok_or("damaged record in an eventual table".into()),
         }
     }
 }
@@ -117,68 +106,27 @@ impl<'a> Value<'a> {
     /// the last element. Only a large collection needs several calls, and must not change between
     /// them.
     pub(crate) fn visit_elements(self, at: u64, show: &mut dyn FnMut(&[u8])) -> Option<u64> {
-        let mut line = Vec::new();
-        let mut join = |parts: &[&[u8]]| {
-            line.clear();
-            parts.iter().for_each(|part| line.extend_from_slice(part));
-            show(&line);
-        };
-        let length = |name: &[u8]| (name.len() as u32).to_le_bytes();
-        let ranks = |len: usize| {
-            let end = len.min(at as usize + VISITED_ELEMENTS);
-            (at as usize..end, (end < len).then_some(end as u64))
-        };
         match self {
-            Value::Large(Large::Hash(fields)) => {
-                let next = fields.scan(at, VISITED_ELEMENTS, &mut |field| {
-                    let expires = field.expires.map(|at| at.0.to_le_bytes());
-                    let expires = expires.as_ref().map_or(&[][..], |bytes| bytes);
-                    join(&[&length(field.name), field.name, field.value, expires]);
-                });
-                return Some(next).filter(|next| *next != 0);
-            }
-            Value::Large(Large::Set(members)) => {
-                let next = members.scan(at, VISITED_ELEMENTS, &mut |member| show(member));
-                return Some(next).filter(|next| *next != 0);
-            }
-            Value::Large(Large::List(list)) => {
-                let (indexes, next) = ranks(list.len());
-                for (index, element) in (at..).zip(list.range(indexes)) {
-                    join(&[&index.to_le_bytes(), &element.text()]);
-                }
-                return next;
-            }
-            Value::Large(Large::SortedSet(set)) => {
-                let (ranks, next) = ranks(set.len());
-                set.range(ranks).for_each(|one| join(&[&one.score.to_le_bytes(), one.member]));
-                return next;
-            }
-            Value::Large(Large::Stream(stream)) => return stream.describe_part(at, show),
-            Value::Encoded(Encoding::PackedHash, content) => {
-                for (name, value) in Packed::new(content).pairs() {
-                    join(&[&length(&name.text()), &name.text(), &value.text()]);
-                }
-            }
-            Value::Encoded(Encoding::PackedList, content) => {
-                for (index, element) in (0_u64..).zip(Packed::new(content).iter()) {
-                    join(&[&index.to_le_bytes(), &element.text()]);
-                }
-            }
-            Value::Encoded(Encoding::IntSet, content) => {
-                IntSet::new(content)
-                    .iter()
-                    .for_each(|integer| show(&Element::from_integer(integer).text()));
-            }
-            Value::Encoded(Encoding::PackedSortedSet, content) => {
-                let members = Packed::new(content).scores();
-                members.for_each(|(member, score)| join(&[&score.to_le_bytes(), &member.text()]));
-            }
-            Value::Encoded(Encoding::PackedSet, content) => {
-                Packed::new(content).iter().for_each(|element| show(&element.text()));
-            }
-            Value::Encoded(_, content) => show(content),
+            Value::Large(large) => return large.visit_elements(at, show),
+            Value::Encoded(encoding, content) => match encoding.packed_form() {
+                Some(form) => (form.visit_elements)(content, show),
+                None => show(content),
+            },
         }
         None
+    }
+
+    /// Returns whether the value is a collection without elements, which no key may hold.
+    #[inline]
+    pub fn is_empty_collection(self) -> bool {
+        match self {
+            Value::Encoded(encoding, content) => {
+                encoding.packed_form().is_some_and(|form| (form.is_empty)(content))
+            }
+            Value::Large(large) => {
+                large.is_empty() && !large.encoding().value_type().info().may_be_empty
+            }
+        }
     }
 
     /// Returns the bytes of a string.
@@ -330,7 +278,7 @@ mod tests {
 
     #[test]
     fn encoding_numbers_round_trip() {
-        for (number, encoding) in (0..).zip(Encoding::ALL) {
+        for (number, &encoding) in (0..).zip(Encoding::ALL) {
             assert_eq!(encoding.number(), number);
             assert_eq!(Encoding::from_number(number), Some(encoding));
         }
@@ -377,7 +325,7 @@ mod tests {
                 Large::List(list) => list.push_back(one.into()),
                 Large::Set(members) => assert!(members.insert(one)),
                 Large::SortedSet(set) => assert_eq!(set.insert(one, score), None),
-                Large::Stream(_) => panic!("streams have no small encoding"),
+                _ => panic!("the other types have no packed elements"),
             })
         };
         assert_eq!(hash, of_large(Encoding::Hash));
@@ -394,7 +342,7 @@ mod tests {
 
     #[test]
     fn value_serialisation_round_trips() {
-        for encoding in Encoding::ALL.into_iter().filter(|encoding| encoding.is_string()) {
+        for &encoding in Encoding::ALL.iter().filter(|encoding| encoding.is_string()) {
             let sent = ValueBuf::Encoded(encoding, b"12".to_vec());
             let bytes = rmp_serde::to_vec(&sent).unwrap();
             assert_eq!(rmp_serde::from_slice::<ValueBuf>(&bytes).unwrap(), sent);

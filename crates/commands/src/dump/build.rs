@@ -3,10 +3,10 @@
 use super::dumped::Dumped;
 use quorate_base::ids::Millis;
 use quorate_base::meter::MeteredIterator;
-use quorate_store::large::Large;
 use quorate_store::list::ListEnd;
 use quorate_store::packed::Element;
 use quorate_store::tables::{KeyHasher, Tables};
+use quorate_store::value::Large;
 use quorate_store::value::{Encoding, ValueBuf};
 
 /// Converts a decoded value to its stored form. Returns `None` if it contains a duplicate member or
@@ -15,6 +15,7 @@ pub(super) fn build(value: Dumped, tables: &Tables) -> Option<ValueBuf> {
     let (value, distinct) =
         match value {
             Dumped::String(string) => (ValueBuf::string(string), true),
+            Dumped::Module(value) => (value, true),
             Dumped::List(elements) => tables.builder().list(|list| {
                 elements.iter().metered().for_each(|element| list.push(ListEnd::Back, element));
                 true
@@ -43,10 +44,10 @@ pub(super) fn build(value: Dumped, tables: &Tables) -> Option<ValueBuf> {
 }
 
 /// Converts a decoded collection to its large form, regardless of its size. Returns `None` for a
-/// string, or if the collection contains a duplicate member or field.
+/// string or a module type, or if the collection contains a duplicate member or field.
 pub(super) fn build_large(value: Dumped) -> Option<Large> {
     let encoding = match &value {
-        Dumped::String(_) => return None,
+        Dumped::String(_) | Dumped::Module(_) => return None,
         Dumped::Stream(stream) => return stream.build().map(Large::Stream),
         Dumped::List(_) => Encoding::List,
         Dumped::Set(_) => Encoding::Set,

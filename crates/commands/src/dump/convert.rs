@@ -9,7 +9,7 @@ use super::target::RdbTarget;
 use super::write::{dump_with, write_value};
 use quorate_base::ids::Millis;
 use quorate_store::collection::Thresholds;
-use quorate_store::large::Large;
+use quorate_store::value::Large;
 use quorate_store::value::Value;
 use std::fmt;
 

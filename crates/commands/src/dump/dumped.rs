@@ -12,9 +12,11 @@ use super::legacy::{read_ziplist, read_zipmap};
 use super::listpack::{EntryVisitor, PackedEntry, read_listpack};
 use super::stream::DumpedStream;
 use super::strings::Strings;
-use super::{code, foreign};
+use super::{code, module};
 use crate::call::VALUE_BYTES_MAX;
 use quorate_store::fields::EXPIRY_MAX;
+use quorate_store::tables::KeyHasher;
+use quorate_store::value::ValueBuf;
 
 /// The size in bytes by which one element may make a part exceed its size.
 const ELEMENT_BYTES_MAX: usize = 32 << 20;
@@ -43,14 +45,20 @@ pub(crate) enum Dumped {
     SortedSet(Strings, Vec<f64>),
     /// A stream.
     Stream(Box<DumpedStream>),
+    /// A whole value of a module type, which its descriptor has already built.
+    Module(ValueBuf),
 }
 
 impl Dumped {
     /// Decodes a whole value of type `code`. Returns `None` if the value is malformed, empty or too
     /// large, or does not consume the rest of the payload.
-    pub(super) fn read(code: u8, payload: &mut PayloadReader<'_>) -> Option<Dumped> {
+    pub(super) fn read(
+        code: u8,
+        payload: &mut PayloadReader<'_>,
+        hasher: KeyHasher,
+    ) -> Option<Dumped> {
         let (limits, mut sink) = (DecodeLimits::whole(RESTORED_BYTES_MAX), |_, _| ());
-        let mut decoder = ValueDecoder::new(payload, limits, &mut sink);
+        let mut decoder = ValueDecoder { hasher, ..ValueDecoder::new(payload, limits, &mut sink) };
         let value = decoder.read(code)?;
         let is_valid = decoder.unsupported.is_none() && !value.is_empty_collection();
         (is_valid && payload.rest().is_empty()).then_some(value)
@@ -65,6 +73,7 @@ impl Dumped {
             }
             Dumped::Hash(strings) | Dumped::ExpiringHash(strings, _) => strings.len() / 2,
             Dumped::Stream(stream) => stream.entries.len(),
+            Dumped::Module(_) => 1,
         }
     }
 
@@ -102,13 +111,13 @@ impl DecodeLimits {
 pub(super) struct ValueDecoder<'d, 'a> {
     pub input: &'d mut PayloadReader<'a>,
     pub limits: DecodeLimits,
+    /// The hasher for the value of a module type.
+    hasher: KeyHasher,
     /// The receiver of every part except the last, and of the input's offset.
     sink: &'d mut dyn FnMut(Dumped, u64),
     /// A description of the value, if Quorate cannot store it. The decoder then skips to the end of
     /// the value, and its result is meaningless.
     pub unsupported: Option<String>,
-    /// Descriptions of the state that the value loses in Quorate.
-    pub notes: Vec<&'static str>,
 }
 
 impl<'d, 'a> ValueDecoder<'d, 'a> {
@@ -117,7 +126,7 @@ impl<'d, 'a> ValueDecoder<'d, 'a> {
         limits: DecodeLimits,
         sink: &'d mut dyn FnMut(Dumped, u64),
     ) -> ValueDecoder<'d, 'a> {
-        ValueDecoder { input, limits, sink, unsupported: None, notes: Vec::new() }
+        ValueDecoder { input, limits, hasher: KeyHasher::unseeded(), sink, unsupported: None }
     }
 
     /// Decodes a value of type `code`, and returns its last part.
@@ -126,8 +135,13 @@ impl<'d, 'a> ValueDecoder<'d, 'a> {
             _ if !code::is_known(code, self.input.is_valkey()) => return None,
             code::STRING => return self.read_string(),
             code::MODULE | code::ARRAY => {
-                self.unsupported = Some(foreign::skip_value(code, self.input)?);
-                return Some(Dumped::String(Vec::new()));
+                let value = match code {
+                    code::MODULE => module::read_value(self.input, self.hasher)?,
+                    _ => module::skip_array(self.input)
+                        .map(|()| Err("a value of type array".into()))?,
+                };
+                let value = value.map_err(|description| self.unsupported = Some(description));
+                return Some(Dumped::Module(value.unwrap_or_default()));
             }
             code::STREAM => StreamLayout::First,
             code::STREAM_2 => StreamLayout::Counted,
@@ -421,6 +435,7 @@ pub(super) fn unpacked_bytes(code: u8, payload: &mut PayloadReader<'_>) -> Optio
         code::STREAM_4 | code::STREAM_5 => (0, 2, 0),
         code::VALKEY_HASH_EXPIRING if payload.is_valkey() => (0, 2, 8),
         code::HASH_EXPIRING | code::HASH_EXPIRING_PRE_GA => (1, 2, 0),
+        code::MODULE => return payload.length().and_then(|_| module::skip_fields(payload)),
         _ => return payload.skip_string(),
     };
     let mut bytes = 0usize;

@@ -12,7 +12,7 @@
 
 use super::libraries::read_libraries;
 use super::payload::{FOOTER_BYTES, PayloadWriter};
-use super::stream::{has_disputed_entry, needs_active_time};
+use super::stream::{has_disputed_entry, has_queue_state, needs_active_time};
 use super::target::RdbTarget;
 use super::write::{needs_field_expiry, write_hash, write_set, write_string, write_value};
 use super::{crc64, opcode};
@@ -20,8 +20,8 @@ use quorate_base::ids::{Millis, TableIndex};
 use quorate_store::collection::Thresholds;
 use quorate_store::eventual::crdt::MergedValue;
 use quorate_store::eventual::record::{Record, Sibling, SiblingRule};
-use quorate_store::large::Large;
 use quorate_store::pages::PagedItem;
+use quorate_store::value::Large;
 use quorate_store::value::Value;
 use std::collections::BTreeMap;
 use std::fmt;
@@ -35,6 +35,7 @@ const EXAMPLE_BYTES_MAX: usize = 100;
 enum LossKind {
     FieldExpiry,
     ActiveTime,
+    QueueState,
     Siblings,
     /// A stream entry in a form that Redis 8.8 and Valkey 9.1 cannot read.
     Portability,
@@ -42,6 +43,10 @@ enum LossKind {
     OlderServers,
     /// A function library that uses Valkey's name for the API.
     ValkeyApi,
+    /// A value that only a server with its module can load.
+    Module,
+    /// The value of a module type whose format Valkey does not share.
+    RedisModule,
 }
 
 /// The keys or libraries that have one kind of data that the target cannot represent. It is
@@ -111,18 +116,27 @@ impl RdbWriter {
             }
             Value::Large(Large::Stream(stream)) => {
                 let is_disputed = !target.has_short_lengths() && has_disputed_entry(stream);
-                if is_disputed && target.is_unknown() {
+                if target.is_unknown() && (is_disputed || has_queue_state(stream)) {
                     self.record_loss(LossKind::OlderServers, item);
                 } else {
                     if !target.has_active_time() && needs_active_time(stream) {
                         self.record_loss(LossKind::ActiveTime, item);
+                    }
+                    if !target.has_queue_state() && has_queue_state(stream) {
+                        self.record_loss(LossKind::QueueState, item);
                     }
                     if is_disputed {
                         self.record_loss(LossKind::Portability, item);
                     }
                 }
             }
-            _ => {}
+            value => match value.encoding().value_type().module() {
+                Some(codec) if target.is_valkey() && !codec.is_in_valkey => {
+                    return self.record_loss(LossKind::RedisModule, item);
+                }
+                Some(_) => self.record_loss(LossKind::Module, item),
+                None => {}
+            },
         }
         self.write_key(item, |out| {
             write_value(out, item.value, (Thresholds::default(), now), target)
@@ -229,7 +243,7 @@ fn uses_valkey_api(source: &[u8]) -> bool {
 impl Loss {
     /// Returns whether the omission changes an application's data, and so needs the user's consent.
     pub fn needs_consent(&self) -> bool {
-        matches!(self.kind, LossKind::FieldExpiry | LossKind::Siblings)
+        matches!(self.kind, LossKind::FieldExpiry | LossKind::Siblings | LossKind::RedisModule)
     }
 
     /// Returns whether the file crashes some servers that are newer than its target.
@@ -254,13 +268,27 @@ impl fmt::Display for Loss {
                 "Redis 8.8, Valkey 9.1 and later crash on this file; for them, export with \
                  --target redis-8.8 or valkey-9.1",
             ),
+            LossKind::QueueState => (
+                "the state of XADD IDMP and XNACK",
+                "a producer's retry would add a second entry, and released entries would belong \
+                 to a consumer with an empty name; redis-8.8 keeps both",
+            ),
             LossKind::OlderServers => (
-                "stream fields of 16,378, 2,097,146 or 268,435,450 bytes portably",
+                "the state of XADD IDMP and XNACK, or stream fields of 16,378, 2,097,146 or \
+                 268,435,450 bytes portably",
                 "only Redis 8.8 and later load this file; for others, run admin export --target",
             ),
             LossKind::ValkeyApi => (
                 "Valkey's name `server` for the Lua API",
                 "Redis fails to load or run such code; change the name to `redis`",
+            ),
+            LossKind::Module => (
+                "a module's type without that module",
+                "load this file into Redis 8, or into a server with modules for these types",
+            ),
+            LossKind::RedisModule => (
+                "a type that Valkey's module stores differently",
+                "the keys would be missing; export them for Redis",
             ),
             LossKind::Siblings => (
                 "concurrent values",

@@ -1,7 +1,7 @@
 //! The native payload formats, which preserve encodings and have no size limit.
 
 use super::payload::PayloadWriter;
-use quorate_store::large::Large;
+use quorate_store::value::Large;
 use quorate_store::value::{Encoding, Value};
 
 /// The native payload type for a whole value, followed by the encoding number and the content.
@@ -35,7 +35,7 @@ pub(super) fn pieces(large: &Large, bytes: usize) -> impl Iterator<Item = Vec<u8
     std::iter::from_fn(move || {
         let ((at, progress), mut piece) = (next?, Vec::new());
         let end = large.piece(at, bytes, &mut piece);
-        next = end.map(|end| (end, progress + large.progress_between(at, end)));
+        next = end.map(|end| (end, progress + large.progress_of(at..end, &piece)));
         Some(piece_payload(large.encoding(), progress, &piece))
     })
 }

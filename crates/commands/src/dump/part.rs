@@ -4,11 +4,11 @@
 use super::build::{build, build_large};
 use super::dumped::{DecodeLimits, Dumped, ValueDecoder};
 use super::input::PayloadReader;
-use super::native::{PIECE, STREAM_PART, payload, positioned_payload};
+use super::native::{PIECE, STREAM_PART, payload, pieces, positioned_payload};
 use super::rdb_error::{RdbError, RdbProblem};
-use super::{code, foreign};
-use quorate_store::large::Large;
+use super::{code, module};
 use quorate_store::tables::{KeyHasher, Tables};
+use quorate_store::value::Large;
 use quorate_store::value::{ValueBuf, ValueType};
 
 /// The size limit in bytes of a value that [`decode`] returns.
@@ -21,9 +21,8 @@ pub struct ValuePart(Dumped);
 /// The end of a value, after its leading parts have gone to a sink.
 #[derive(Debug)]
 pub enum ValueEnd {
-    /// The last part, which is the whole value if no part preceded it. The notes describe state
-    /// that Quorate does not retain.
-    Last(ValuePart, Vec<&'static str>),
+    /// The last part, which is the whole value if no part preceded it.
+    Last(ValuePart),
     /// A collection without elements. Old versions of Redis wrote them, and new ones ignore them.
     Empty,
     /// A value that Quorate cannot store, with a description such as "a value of type array". The
@@ -34,7 +33,8 @@ pub enum ValueEnd {
 impl ValuePart {
     /// Returns the type of the value.
     pub fn value_type(&self) -> ValueType {
-        match self.0 {
+        match &self.0 {
+            Dumped::Module(value) => value.borrow().encoding().value_type(),
             Dumped::String(_) => ValueType::String,
             Dumped::List(_) => ValueType::List,
             Dumped::Set(_) => ValueType::Set,
@@ -74,6 +74,17 @@ impl ValuePart {
         self.into_value(tables).map(|value| payload(value.borrow()))
     }
 
+    /// Returns the `RESTORE-NATIVE` payloads that create the value in order, if it belongs to a module type and
+    /// has more than `bytes` bytes. Such a value is decoded whole, however large it is.
+    pub fn module_pieces(&self, bytes: usize) -> Option<impl Iterator<Item = Vec<u8>>> {
+        match &self.0 {
+            Dumped::Module(ValueBuf::Large(large)) if large.bytes() > bytes => {
+                Some(pieces(large, bytes / 2))
+            }
+            _ => None,
+        }
+    }
+
     /// Returns the `RESTORE-NATIVE` payload that adds the part to a collection. `position` is the
     /// total length of the preceding parts. Restoring the payload again has no effect, even after
     /// later parts. Returns `None` for a string, or if the part repeats a member or a name.
@@ -108,7 +119,7 @@ pub fn decode_parts(
 /// Fails if the payload is corrupt, or if Quorate cannot store its value.
 pub fn decode(payload: &[u8]) -> Result<ValueBuf, RdbError> {
     let problem = match decode_within(payload, DecodeLimits::whole(DECODED_BYTES_MAX), &mut drop)? {
-        ValueEnd::Last(part, _) => match part.into_value(&Tables::new(KeyHasher::unseeded())) {
+        ValueEnd::Last(part) => match part.into_value(&Tables::new(KeyHasher::unseeded())) {
             Some(value) => return Ok(value),
             None => RdbProblem::Corrupt,
         },
@@ -141,7 +152,8 @@ pub(super) fn read_parts(
 ) -> Result<ValueEnd, RdbError> {
     if !code::is_known(code, input.is_valkey()) {
         let offset = input.offset();
-        let module = (code == code::MODULE_PRE_GA).then(|| foreign::read_module_name(input));
+        let module =
+            (code == code::MODULE_PRE_GA).then(|| module::read_type(input).map(|(name, _)| name));
         let problem = module.flatten().map_or(RdbProblem::Type(code), RdbProblem::OldModule);
         return Err(RdbError { offset, problem });
     }
@@ -151,6 +163,6 @@ pub(super) fn read_parts(
     Ok(match decoder.unsupported {
         Some(description) => ValueEnd::Unsupported(description),
         None if last.is_empty_collection() => ValueEnd::Empty,
-        None => ValueEnd::Last(ValuePart(last), decoder.notes),
+        None => ValueEnd::Last(ValuePart(last)),
     })
 }

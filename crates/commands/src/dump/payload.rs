@@ -21,8 +21,8 @@ pub(super) const VERSION_WITH_ACTIVE_TIME: u16 = 11;
 /// The RDB version of Redis 7.4, which introduced hash field expiry. Only hashes with expiring
 /// fields are written with it.
 pub(super) const VERSION_WITH_EXPIRY: u16 = 12;
-/// The RDB version of Redis 8.8, which introduced released stream entries. Only streams with a
-/// disputed listpack entry are written with it.
+/// The RDB version of Redis 8.8, which introduced released stream entries. Only streams that
+/// need its format are written with it.
 pub(super) const VERSION_WITH_RELEASED: u16 = 14;
 /// The size in bytes of the version and the checksum.
 pub(super) const FOOTER_BYTES: usize = 10;

@@ -11,8 +11,8 @@
 //! time of the next key, or carry data that belongs to no key. Versions before 5 have no checksum.
 
 use super::dumped::DecodeLimits;
-use super::foreign::{read_module_name, skip_module_fields};
 use super::input::{PayloadReader, REDIS_VERSION_MAX, VALKEY_VERSION};
+use super::module;
 use super::opcode;
 use super::part::{ValueEnd, ValuePart, read_parts};
 use super::rdb_error::{RdbError, RdbProblem};
@@ -142,7 +142,7 @@ impl<'a> RdbReader<'a> {
                 opcode::KEY_METADATA => {
                     for _ in 0..input.length()? {
                         input.skip(4)?;
-                        skip_module_fields(input)?;
+                        module::skip_fields(input)?;
                     }
                     has_metadata = true;
                 }
@@ -155,8 +155,8 @@ impl<'a> RdbReader<'a> {
                 opcode::LIBRARY => break RdbRecord::Library(input.string(TEXT_BYTES_MAX)?),
                 opcode::FUNCTION_PRE_GA => break RdbRecord::Unsupported(skip_old_function(input)?),
                 opcode::MODULE_AUX => {
-                    let name = read_module_name(input)?;
-                    skip_module_fields(input)?;
+                    let (name, _) = module::read_type(input)?;
+                    module::skip_fields(input)?;
                     break RdbRecord::Note(format!(
                         "the global data of module type {name} is dropped"
                     ));

@@ -21,9 +21,10 @@ use quorate_store::eventual::record::SiblingRule;
 use quorate_store::image::{IMAGE_BLOCK_BYTES, ImageReader};
 use quorate_store::packed::{Element, PackedMut};
 use quorate_store::pages::{PagedItem, put_end};
+use quorate_store::relocation::Walk;
 use quorate_store::tables::eventual::EventualReplica;
-use quorate_store::tables::{Access, CopyPurpose, KeyHasher, Tables};
-use quorate_store::value::{Encoding, Value, ValueBuf};
+use quorate_store::tables::{Access, CopyPurpose, Expires, KeyHasher, Tables};
+use quorate_store::value::{Encoding, Value, ValueBuf, ValueType};
 use quorate_store::varint::put_varint;
 use std::collections::BTreeMap;
 
@@ -165,6 +166,18 @@ impl TestPartition {
                 let reply =
                     migrated.run(&[b"restore", &key[..], at.as_bytes(), &payload, b"absttl"]);
                 assert_eq!(reply, OK, "{}: {}", key.escape_ascii(), reply.escape_ascii());
+                let [own, other] = [&*self, &migrated].map(|side| side.value(key).unwrap());
+                if own.borrow().encoding().value_type() == ValueType::Json {
+                    // The digest of a document covers its division into containers, which only
+                    // the native formats preserve.
+                    assert!(migrated.dump(key) == Some(payload), "{other:?} is not {own:?}");
+                    migrated.tables.begin(NOW, Access::Write);
+                    migrated.tables.put_value(
+                        self.tables.key(TableIndex::default(), key),
+                        own,
+                        Expires::Keep,
+                    );
+                }
             }
             assert_eq!(migrated.contents(), expected, "after DUMP and RESTORE");
         }
@@ -265,7 +278,7 @@ const STRINGS: &[&str] = &[
     "setbit s 0|5000 1", "bitfield s set i64 3 INT", "bitop not t s", "pfadd t MANY", "pfmerge s t", "pfcount s t",
     "pfdebug todense t", "expire KEY INT", "pexpire KEY INT", "expireat KEY INT", "pexpireat KEY INT",
     "persist KEY", "pttl KEY", "del KEY", "unlink KEY", "delex s ifne WORD", "delifeq s WORD",
-    "msetex 2 s WORD t INT px|pxat INT",
+    "msetex 2 s WORD t INT px|pxat INT", "increx s byint|byfloat INT ubound INT saturate px|pxat INT",
 ];
 
 #[rustfmt::skip]
@@ -298,7 +311,19 @@ const STREAMS: &[&str] = &[
     "xclaim x GROUP WORD 0 ID force retrycount|idle|time INT", "xclaim x GROUP WORD 0 ID lastid ID",
     "xautoclaim x GROUP WORD 0 0", "xinfo stream x full", "xreadgroup group GROUP WORD claim INT streams x >",
     "xdelex x keepref|delref|acked ids 1 ID", "xackdel x GROUP keepref|delref|acked ids 1 ID",
-    "xtrim x maxlen 0|2 delref|acked",
+    "xtrim x maxlen 0|2 delref|acked", "xnack x GROUP silent|fail|fatal ids 2 ID ID force",
+    "xadd x idmp WORD WORD * f v", "xadd x idmpauto WORD * f WORD", "xcfgset x idmp-maxsize 1|9",
+    "xidmprecord x WORD WORD 1700000000000",
+];
+
+#[rustfmt::skip]
+const MODULES: &[&str] = &[
+    "json.set j $ JSON", "json.set j PATH JSON", "json.mset j PATH JSON j PATH JSON", "json.merge j PATH JSON",
+    "json.del j PATH", "json.forget j PATH", "json.clear j PATH", "json.toggle j PATH", "json.numincrby j PATH INT",
+    "json.nummultby j PATH SCORE", "json.numpowby j PATH 2", "json.strappend j PATH JSON", "json.arrappend j PATH JSON",
+    "json.arrinsert j PATH INT JSON", "json.arrpop j PATH INT", "json.arrtrim j PATH INT INT",
+    "bf.add b WORD", "bf.madd b MANY", "bf.reserve b 0.5|1e-300 1|9|5000 expansion 0|1|9", "del b",
+    "bf.insert b capacity 9 nonscaling items WORD", "bf.loadchunk b 2|9|INT WORD",
 ];
 
 #[rustfmt::skip]
@@ -313,6 +338,12 @@ const KEYS: &[&str] = &["s", "t", "l", "h", "e", "z"];
 fn choices(placeholder: &str) -> Vec<String> {
     let args = match placeholder {
         "KEY" => KEYS.join("|"),
+        "PATH" => "$|$.a|$.b|$.*|$..*|$.a[0]|$[-1]".into(),
+        "JSON" => {
+            let members = Vec::from_iter((0..700).map(|at| format!("\"m{at}\":{at}"))).join(",");
+            let (array, string) = ("true,0.5,".repeat(600), "s".repeat(5_000));
+            format!(r#"1|-0.0|null|"s"|[]|{{"a":[1],"b":{{}}}}|{{"a":[{array}1],{members}}}|"{string}""#)
+        }
         "GROUP" => "g|g|g|".into(),
         "WORD" => format!("a|a|b||1|-0|-9223372036854775808|{}", "long".repeat(100)),
         "MANY" => (0..200).map(|number| number.to_string()).collect::<Vec<_>>().join(" "),
@@ -377,14 +408,53 @@ proptest! {
     }
 
     #[test]
+    fn documents_and_filters_survive(steps in steps(MODULES.to_vec(), &["j", "b"])) {
+        check(None, &steps);
+    }
+
+    #[test]
     fn eventual_records_survive(steps in steps(EVENTUAL.to_vec(), &["s"]), merges in any::<bool>()) {
         check(Some(if merges { SiblingRule::Merged } else { SiblingRule::All }), &steps);
     }
 }
 
+/// Checks what every descriptor promises, for a small and for a large value.
+#[test]
+fn every_type_is_copied_on_write_defragmented_and_restored() {
+    for (kind, elements) in ValueType::ALL.iter().flat_map(|kind| [(kind, 2), (kind, 3_000)]) {
+        let mut partition = TestPartition::new(None);
+        let add = |partition: &mut TestPartition, number: usize| {
+            let line = kind.info().add_command.replace("KEY", "k");
+            let reply = partition.run_line(&line.replace("ELEMENT", &format!("element{number}")));
+            assert!(!reply.starts_with('-'), "{line}: {reply}");
+        };
+        (0..elements).for_each(|number| add(&mut partition, number));
+        assert_eq!(partition.run_line("type k"), format!("+{}\r\n", kind.name()));
+        partition.assert_survives();
+
+        let (clone, before) = (partition.value(b"k").unwrap(), partition.contents());
+        let mut walk = Walk::default();
+        walk.resume(usize::MAX);
+        partition.tables.keyspace.relocate(&mut walk);
+        let bytes = partition.tables.bytes();
+        assert!(elements == 2 || walk.moved() > bytes / 2, "{kind:?}: {walk:?} of {bytes}");
+        assert_eq!(partition.contents(), before, "{kind:?} after defragmentation");
+
+        let describe = || {
+            let mut described = Vec::new();
+            clone.borrow().describe(KeyHasher::unseeded(), &mut described);
+            described
+        };
+        let described = describe();
+        add(&mut partition, elements);
+        assert_ne!(partition.contents(), before, "the digest of {kind:?} misses an element");
+        assert_eq!(describe(), described, "a write changes a clone of {kind:?}");
+    }
+}
+
 #[test]
 fn every_write_command_is_generated() {
-    let templates = [STRINGS, COLLECTIONS, STREAMS, EVENTUAL].concat();
+    let templates = [STRINGS, COLLECTIONS, STREAMS, MODULES, EVENTUAL].concat();
     // Blocking commands make the same writes as their non-blocking forms. The commands listed here
     // create no new value.
     let exempt = ["restore", "move", "swapdb", "flushall", "flushdb"];

@@ -1,5 +1,5 @@
 //! The `DUMP` and RDB format of streams: blocks of entries, then the stream's metadata, then its
-//! consumer groups.
+//! consumer groups, then the records of its idempotent producers.
 //!
 //! A block is a listpack, keyed by the id of its first entry. It begins with the counts of live and
 //! deleted entries and the field names of the first entry. Entries with the same fields omit the
@@ -20,7 +20,8 @@ use quorate_base::ids::Millis;
 use quorate_store::collection::Thresholds;
 use quorate_store::packed::Element;
 use quorate_store::stream::{
-    ConsumerNumber, Delivery, EntryFields, EntryId, GroupRef, Stream, StreamEntry,
+    ConsumerNumber, Delivery, EntryFields, EntryId, GroupRef, MessageRecord, Owner,
+    ProducerSummary, Producers, Stream, StreamEntry,
 };
 
 /// The flag of a deleted entry that still occupies space in its block.
@@ -29,15 +30,12 @@ pub(super) const DELETED: i64 = 1;
 pub(super) const SAME_FIELDS: i64 = 2;
 /// The value of an unknown entries-read counter, and of an active time that is not set.
 pub(super) const UNKNOWN: u64 = u64::MAX;
-/// The consumer of a pending entry that has no owner. Such an entry is given to a consumer with an
-/// empty name, which is also how Redis reports it.
+/// The consumer of a pending entry that has no owner. Either it is released, or a later part
+/// names its owner.
 pub(super) const UNOWNED: u32 = u32::MAX;
 /// Redis's hard limit on the size of a block in bytes, which applies when no lower limit is
 /// configured.
 const BLOCK_BYTES_MAX: usize = 1 << 30;
-/// The state of a stream that has never had an `XADD IDMP`: Redis's default duration and size of
-/// the records, no producers, and two counters.
-const NO_PRODUCERS: [u64; 5] = [100, 100, 0, 0, 0];
 
 /// A stream decoded from a payload.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -54,6 +52,10 @@ pub(crate) struct DumpedStream {
     pub added: u64,
     /// The consumer groups.
     pub groups: Vec<DumpedGroup>,
+    /// The settings and counters of idempotent producers.
+    pub summary: ProducerSummary,
+    /// Their records: the producer, the message and the id of its entry.
+    pub records: Vec<(Vec<u8>, Vec<u8>, EntryId)>,
 }
 
 /// A consumer group decoded from a payload.
@@ -78,6 +80,8 @@ pub(crate) struct DumpedPending {
     pub id: EntryId,
     /// The owner, as an index into the group's consumers, or [`UNOWNED`].
     pub consumer: u32,
+    /// The position among the group's released entries, counted from 1, or else 0.
+    pub rank: u64,
     /// The Unix time of the last delivery, in milliseconds.
     pub delivered: u64,
     /// The number of deliveries.
@@ -122,15 +126,22 @@ impl DumpedStream {
                     }
                 }
                 for pending in &group.pending {
-                    let consumer = match pending.consumer {
-                        UNOWNED => restored.add_consumer(b"", Millis(0)).0,
-                        owner => *numbers.get(owner as usize)?,
+                    let owner = match pending.consumer {
+                        UNOWNED => Owner::Released(pending.rank),
+                        index => Owner::Consumer(*numbers.get(index as usize)?),
                     };
                     let (time, count) = (Millis(pending.delivered), pending.deliveries);
-                    restored.deliver(pending.id, Delivery { consumer, time, count });
+                    restored.deliver(pending.id, Delivery { owner, time, count });
                 }
                 Some(())
             })??;
+        }
+        if self.summary != ProducerSummary::default() || !self.records.is_empty() {
+            let producers = stream.producers_mut();
+            *producers = Producers::new(self.summary);
+            for (producer, message, id) in &self.records {
+                producers.insert(MessageRecord { producer, message, id: *id });
+            }
         }
         Some(stream)
     }
@@ -230,6 +241,12 @@ pub(super) fn needs_active_time(stream: &Stream) -> bool {
     consumers.any(|consumer| consumer.active() != Some(consumer.seen()))
 }
 
+/// Returns whether the stream has state that only the format of Redis 8.8 represents: released
+/// entries, or anything about idempotent producers.
+pub(super) fn has_queue_state(stream: &Stream) -> bool {
+    stream.producers().is_some() || stream.groups().any(|group| group.state().released > 0)
+}
+
 /// Returns whether the stream has a field name or value whose encoding depends on the server.
 /// Unlike the other types, a stream has no format without listpacks.
 pub(super) fn has_disputed_entry(stream: &Stream) -> bool {
@@ -248,6 +265,7 @@ pub(super) fn write_stream(
     // short form know the latest type, and the others reject it.
     let code = match () {
         () if target.is_unknown() && has_disputed_entry(stream) => code::STREAM_5,
+        () if target.has_queue_state() && has_queue_state(stream) => code::STREAM_5,
         () if target.has_active_time() && needs_active_time(stream) => code::STREAM_3,
         () => code::STREAM_2,
     };
@@ -270,9 +288,29 @@ pub(super) fn write_stream(
     out.length(stream.groups_len() as u64);
     stream.groups().for_each(|group| write_group(out, group, code));
     if code == code::STREAM_5 {
-        NO_PRODUCERS.into_iter().for_each(|number| out.length(number));
+        write_producers(out, stream);
     }
     code
+}
+
+/// Appends the records of idempotent producers, with their settings and counters.
+fn write_producers(out: &mut PayloadWriter, stream: &Stream) {
+    let summary = stream.producer_summary();
+    out.length(summary.retention.seconds);
+    out.length(summary.retention.records);
+    let records: Vec<_> = stream.producers().into_iter().flat_map(Producers::records).collect();
+    let producers = records.chunk_by(|one, next| one.producer == next.producer);
+    out.length(producers.clone().count() as u64);
+    for records in producers {
+        out.string(records[0].producer);
+        out.length(records.len() as u64);
+        for record in records {
+            out.string(record.message);
+            write_id(out, record.id);
+        }
+    }
+    out.length(summary.added);
+    out.length(summary.duplicates);
 }
 
 /// Encodes an id in big-endian form, so that byte order equals id order.
@@ -296,18 +334,34 @@ fn write_group(payload: &mut PayloadWriter, group: GroupRef<'_>, code: u8) {
         payload.raw(&pending.delivery.time.0.to_le_bytes());
         payload.length(pending.delivery.count);
     }
-    payload.length(info.consumers as u64);
+    // In the older formats every pending entry has a consumer. Released entries go to the one with
+    // an empty name. Their delivery time of 0 still lets any other consumer claim them.
+    let orphans = if code == code::STREAM_5 { 0 } else { info.released };
+    let adds_consumer = orphans > 0 && group.consumer(b"").is_none();
+    payload.length(info.consumers as u64 + u64::from(adds_consumer));
+    let mut write_consumer =
+        |name: &[u8], seen: Millis, active: Option<Millis>, mut ids: Vec<_>| {
+            payload.string(name);
+            payload.raw(&seen.0.to_le_bytes());
+            if code != code::STREAM_2 {
+                payload.raw(&active.map_or(UNKNOWN, |time| time.0).to_le_bytes());
+            }
+            if name.is_empty() {
+                ids.extend(group.released().take(orphans));
+                ids.sort_unstable();
+            }
+            payload.length(ids.len() as u64);
+            ids.into_iter().for_each(|id| payload.raw(&id_bytes(id)));
+        };
+    if adds_consumer {
+        write_consumer(b"", Millis(0), None, Vec::new());
+    }
     for consumer in group.consumers() {
-        payload.string(consumer.name());
-        payload.raw(&consumer.seen().0.to_le_bytes());
-        if code != code::STREAM_2 {
-            payload.raw(&consumer.active().map_or(UNKNOWN, |time| time.0).to_le_bytes());
-        }
-        payload.length(consumer.pending_len() as u64);
-        consumer.pending(EntryId::MIN).for_each(|pending| payload.raw(&id_bytes(pending.id)));
+        let ids = consumer.pending(EntryId::MIN).map(|pending| pending.id).collect();
+        write_consumer(consumer.name(), consumer.seen(), consumer.active(), ids);
     }
     if code == code::STREAM_5 {
-        // The number of entries that `XNACK` has released.
-        payload.length(0);
+        payload.length(info.released as u64);
+        group.released().for_each(|id| payload.raw(&id_bytes(id)));
     }
 }

@@ -11,7 +11,7 @@ pub enum RdbTarget {
     Redis72,
     /// RDB version 12, which adds field expiry. Valkey does not load it.
     Redis74,
-    /// The format of Redis 7.4, with the changed listpacks of Redis 8.8.
+    /// The format of Redis 7.4, with the listpacks and streams of Redis 8.8.
     Redis88,
     /// The same format as Redis 7.2.
     Valkey8,
@@ -20,7 +20,7 @@ pub enum RdbTarget {
     /// The format of Valkey 9.0, with the changed listpacks of Valkey 9.1.
     Valkey91,
     /// The format of Redis 7.0, except that a hash with expiring fields has that of Redis 7.4, and
-    /// a stream with a disputed listpack entry that of Redis 8.8. An older server refuses only a
+    /// a stream that needs it that of Redis 8.8. An older server refuses only a
     /// file with such a value. This suits a client that cannot state its version.
     Unstated,
     /// The oldest format of Redis that represents a value completely, for `DUMP`.
@@ -101,6 +101,11 @@ impl RdbTarget {
 
     pub(super) fn has_active_time(self) -> bool {
         !matches!(self, RdbTarget::Redis70 | RdbTarget::Unstated)
+    }
+
+    /// Returns whether streams retain released entries and the records of idempotent producers.
+    pub(super) fn has_queue_state(self) -> bool {
+        self == RdbTarget::Redis88 || self.is_unknown()
     }
 
     pub(super) fn has_field_expiry(self) -> bool {

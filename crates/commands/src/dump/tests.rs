@@ -9,17 +9,17 @@ use proptest::prelude::*;
 use quorate_base::ids::{Millis, TableIndex};
 use quorate_store::collection::Thresholds;
 use quorate_store::fields::Field;
-use quorate_store::large::Large;
 use quorate_store::packed::Element;
 use quorate_store::packed::intset::{IntSet, IntSetMut};
 use quorate_store::stream::EntryId;
 use quorate_store::tables::{Access, KeyHasher, KeyRef, Tables};
+use quorate_store::value::Large;
 use quorate_store::value::{Encoding, Value, ValueBuf};
 
 /// Decodes a payload that has no footer.
 fn read(body: &[u8]) -> Option<Dumped> {
     let mut payload = PayloadReader::new(body);
-    payload.byte().and_then(|code| Dumped::read(code, &mut payload))
+    payload.byte().and_then(|code| Dumped::read(code, &mut payload, KeyHasher::unseeded()))
 }
 
 fn strings<T: AsRef<[u8]>>(all: impl IntoIterator<Item = T>) -> Strings {
@@ -164,8 +164,13 @@ fn id(ms: u64, seq: u64) -> EntryId {
 
 /// Returns the stream that the stream samples encode.
 fn sampled_stream() -> DumpedStream {
-    let delivered =
-        DumpedPending { id: id(5, 1), consumer: 0, delivered: 1_700_000_000_000, deliveries: 3 };
+    let delivered = DumpedPending {
+        id: id(5, 1),
+        consumer: 0,
+        rank: 0,
+        delivered: 1_700_000_000_000,
+        deliveries: 3,
+    };
     let seen = 1_797_606_584_210;
     let consumer = |name: &str| DumpedConsumer { name: name.into(), seen, active: Some(seen) };
     DumpedStream {
@@ -174,6 +179,8 @@ fn sampled_stream() -> DumpedStream {
         last: id(8, 0),
         max_deleted: id(7, 0),
         added: 4,
+        summary: Default::default(),
+        records: Vec::new(),
         groups: vec![DumpedGroup {
             name: b"grp".to_vec(),
             last: id(0, 0),
@@ -263,9 +270,17 @@ fn later_formats_are_restored_except_from_older_log_entries() {
         let mut reader = PayloadReader::open(&payload).unwrap();
         let code = reader.byte().unwrap();
         let is_hash = code < code::STREAM_4;
-        let expected =
-            if is_hash { hash.clone() } else { Dumped::Stream(Box::new(stream.clone())) };
-        assert_eq!(Dumped::read(code, &mut reader), Some(expected), "{code}");
+        let mut stream = stream.clone();
+        if code == code::STREAM_4 {
+            stream.records.push((b"p1".to_vec(), b"i1".to_vec(), id(1, 1)));
+            stream.summary.added = 1;
+        }
+        let expected = if is_hash { hash.clone() } else { Dumped::Stream(Box::new(stream)) };
+        assert_eq!(
+            Dumped::read(code, &mut reader, KeyHasher::unseeded()),
+            Some(expected),
+            "{code}"
+        );
         let mut reader = PayloadReader::open(&payload).unwrap();
         assert!(reader.byte().and_then(|code| unpacked_bytes(code, &mut reader)).is_some());
         assert_eq!(reader.rest().is_empty(), is_hash, "{code}");
@@ -536,6 +551,7 @@ fn stream() -> impl Strategy<Value = DumpedStream> {
         let pending = stream.entries.iter().enumerate().map(|(index, entry)| DumpedPending {
             id: entry.0,
             consumer: index as u32 % 2,
+            rank: 0,
             delivered: index as u64,
             deliveries: 1 << index,
         });
@@ -624,7 +640,7 @@ proptest! {
         let Ok(whole) = super::decode(&written) else { return Ok(()) };
         let mut parts = Vec::new();
         let end = super::decode_parts(&written, part_bytes, &mut |part| parts.push(part));
-        let Ok(ValueEnd::Last(last, _)) = end else { panic!("{end:?}") };
+        let Ok(ValueEnd::Last(last)) = end else { panic!("{end:?}") };
         parts.push(last);
         if let Ok(string) = whole.borrow().string() {
             let chunks: Vec<&[u8]> = parts.iter().filter_map(ValuePart::string).collect();

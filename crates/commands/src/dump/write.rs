@@ -8,6 +8,7 @@
 use super::code;
 use super::intset::write_intset;
 use super::listpack::{Listpack, is_disputed};
+use super::module;
 use super::payload::{
     PayloadWriter, VERSION, VERSION_WITH_ACTIVE_TIME, VERSION_WITH_EXPIRY, VERSION_WITH_RELEASED,
 };
@@ -17,10 +18,10 @@ use crate::double;
 use quorate_base::ids::Millis;
 use quorate_store::collection::Thresholds;
 use quorate_store::fields::{Field, Fields};
-use quorate_store::large::Large;
 use quorate_store::packed::intset::IntSet;
 use quorate_store::packed::{Element, Packed};
-use quorate_store::value::{Encoding, Value};
+use quorate_store::value::Large;
+use quorate_store::value::{Encoding, Value, ValueType};
 use std::ops::Deref;
 
 /// Returns the `DUMP` payload of a value, omitting hash fields that have expired at `now`.
@@ -48,6 +49,9 @@ pub(super) fn write_value(
     (thresholds, now): (Thresholds, Millis),
     target: RdbTarget,
 ) -> u8 {
+    if let Some(codec) = value.encoding().value_type().module() {
+        return module::write_value(out, value, codec);
+    }
     match value {
         Value::Encoded(encoding, content) => {
             let packed = Packed::new(content);
@@ -95,8 +99,22 @@ pub(super) fn write_value(
             write_sorted_set(out, members.len(), last_first)
         }
         Value::Large(Large::Stream(stream)) => write_stream(out, stream, thresholds, target),
+        Value::Large(_) => unreachable!("every other type has a module's codec"),
     }
 }
+
+const _: () = {
+    use ValueType::{Hash, List, Set, SortedSet, Stream, String};
+    let mut rest = ValueType::ALL;
+    while let [kind, others @ ..] = rest {
+        let is_written = matches!(kind, String | List | Set | SortedSet | Hash | Stream);
+        assert!(
+            is_written || kind.module().is_some(),
+            "a type with RdbFormat::Core needs a case in write_value"
+        );
+        rest = others;
+    }
+};
 
 /// Returns whether some servers would reject a listpack of these elements.
 fn any_disputed<'a>(mut elements: impl Iterator<Item = Element<'a>>) -> bool {

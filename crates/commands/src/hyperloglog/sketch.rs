@@ -587,29 +587,9 @@ fn join_runs(sketch: &mut Vec<u8>, mut at: usize) {
 
 /// Returns the register index and the rank of an element.
 fn register_and_rank(element: &[u8]) -> (usize, u8) {
-    let hash = murmur(element);
+    let hash = quorate_store::murmur::murmur(element, 0xadc8_3b19);
     let rest = hash >> REGISTER_BITS | 1 << RANK_BITS;
     (hash as usize % REGISTERS, rest.trailing_zeros() as u8 + 1)
-}
-
-/// Computes Austin Appleby's MurmurHash64A with the seed that Redis uses for sketches.
-fn murmur(element: &[u8]) -> u64 {
-    const FACTOR: u64 = 0xc6a4_a793_5bd1_e995;
-    const SHIFT: u32 = 47;
-    const SEED: u64 = 0xadc8_3b19;
-    let mut hash = SEED ^ (element.len() as u64).wrapping_mul(FACTOR);
-    let (words, rest) = element.as_chunks::<8>();
-    for word in words {
-        let mut word = u64::from_le_bytes(*word).wrapping_mul(FACTOR);
-        word ^= word >> SHIFT;
-        hash = (hash ^ word.wrapping_mul(FACTOR)).wrapping_mul(FACTOR);
-    }
-    if !rest.is_empty() {
-        let word = rest.iter().rev().fold(0, |word, byte| word << 8 | u64::from(*byte));
-        hash = (hash ^ word).wrapping_mul(FACTOR);
-    }
-    hash = (hash ^ hash >> SHIFT).wrapping_mul(FACTOR);
-    hash ^ hash >> SHIFT
 }
 
 /// Reads a register of a dense sketch. Its six bits may span two bytes.

@@ -13,12 +13,13 @@ use crate::reply::{read_array, read_bulk, read_line};
 use crate::{codes, double};
 use quorate_batch::machine::Answered;
 use quorate_store::events::event;
+use quorate_store::value::ValueType;
 
 /// Internal operations, which clients cannot call by name.
 #[rustfmt::skip]
 pub(crate) const OPERATIONS: &[Spec] = &[
     Spec { name: "(fill)", arity: -4, flags: WRITE | DENYOOM, keys: KEY, run: data(codes::FILL, fill, Split::Single),
-        doc: Doc { group: CommandGroup::SortedSet, since: "7.0.0", complexity: "O(N*log(N))", summary: "Stores a sorted set at a key, overwriting any value.", syntax: "" },
+        doc: Doc { group: CommandGroup::Type(ValueType::SortedSet), since: "7.0.0", complexity: "O(N*log(N))", summary: "Stores a sorted set at a key, overwriting any value.", syntax: "" },
         event: Some(event("zrangestore")), ..PLAIN },
 ];
 

@@ -12,7 +12,8 @@ use crate::reply::Reply;
 use quorate_base::ids::Millis;
 use quorate_base::meter::MeteredIterator;
 use quorate_store::stream::{
-    ConsumerNumber, Delivery, EntryId, EntryLog, GroupMut, GroupRef, PendingEntry, idle, increment,
+    COUNTER_MAX, ConsumerNumber, Delivery, EntryId, EntryLog, GroupMut, GroupRef, Owner,
+    PendingEntry, increment,
 };
 use quorate_store::tables::KeyRef;
 
@@ -183,6 +184,69 @@ pub(super) fn is_any_pending(group: &GroupRef<'_>, ids: &[EntryId]) -> bool {
     ids.iter().any(|id| group.pending(*id).next().is_some_and(|entry| entry.id == *id))
 }
 
+pub(super) fn xnack(call: &mut Call<'_>) -> CommandResult {
+    let (args, key, name) = (call.args, call.key(), call.args.get(1));
+    let stream = call.tables.stream(key)?;
+    let Some((log, group)) = stream.and_then(|stream| Some((stream.log(), stream.group(name)?)))
+    else {
+        return Err(unknown_key_or_group(key.name, name));
+    };
+    let is = |at: usize, name: &[u8]| args.get(at).eq_ignore_ascii_case(name);
+    let adjust: fn(u64) -> u64 = match () {
+        // The consumer is not at fault, so the delivery does not count.
+        () if is(2, b"silent") => |count| count.saturating_sub(1),
+        () if is(2, b"fail") => |count| count,
+        () if is(2, b"fatal") => |_| COUNTER_MAX,
+        () => return Err("ERR mode must be SILENT, FAIL, or FATAL".into()),
+    };
+    let (mut ids, mut retry_count, mut force) = (None, None, false);
+    let mut at = 3;
+    while at < args.len() {
+        let left = args.len() - at - 1;
+        if is(at, b"ids") && left > 0 {
+            let number = count(args.get(at + 1)).ok().filter(|number| *number > 0);
+            let number = number.ok_or("ERR numids must be a positive integer")?;
+            if number >= left {
+                return Err("ERR number of IDs doesn't match numids".into());
+            }
+            ids = Some(at + 2..at + 2 + number);
+            at += 2 + number;
+        } else if is(at, b"retrycount") && left > 0 {
+            let count = u64::try_from(integer(args.get(at + 1))?);
+            retry_count = Some(count.map_err(|_| "ERR Invalid RETRYCOUNT value, must be >= 0")?);
+            at += 2;
+        } else if is(at, b"force") {
+            force = true;
+            at += 1;
+        } else {
+            return Err(unknown_option("XNACK", args.get(at)));
+        }
+    }
+    let ids = ids.ok_or("ERR syntax error, expected IDS keyword")?;
+    let mut ids: Vec<EntryId> =
+        ids.map(|at| parse_id(args.get(at), 0)).collect::<Result<_, _>>()?;
+    ids.retain(|id| is_any_pending(&group, &[*id]) || force && log.get(*id).is_some());
+    if !ids.is_empty() {
+        call.tables.edit_stream(key, |stream| {
+            stream.get_mut()?.edit_group(name, |group| {
+                for &id in ids.iter().metered() {
+                    let before = group.delivery(id).map_or(0, |delivery| delivery.count);
+                    group.release(id, retry_count.unwrap_or(adjust(before)));
+                }
+            })
+        })?;
+    }
+    call.reply.count(ids.len());
+    Ok(())
+}
+
+fn unknown_option(command: &str, option: &[u8]) -> CommandError {
+    let mut text = format!("ERR Unrecognized {command} option '").into_bytes();
+    text.extend_from_slice(clip(option, usize::MAX));
+    text.push(b'\'');
+    text.into()
+}
+
 /// Records a consumer's request, and creates the consumer if it is new.
 pub(super) fn see_consumer(group: &mut GroupMut<'_>, name: &[u8], now: Millis) -> ConsumerNumber {
     let (consumer, _) = group.add_consumer(name, now);
@@ -214,7 +278,7 @@ impl ClaimOptions {
         now: Millis,
         reply: &mut Reply<'_>,
     ) -> bool {
-        if delivery.is_some_and(|delivery| idle(now, delivery.time) < self.min_idle) {
+        if delivery.is_some_and(|delivery| !delivery.is_idle_for(self.min_idle, now)) {
             return false;
         }
         let Some(entry) = group.log.get(id) else { return false };
@@ -224,7 +288,7 @@ impl ClaimOptions {
         let before = delivery.map_or(1, |delivery| delivery.count);
         let again = if self.just_id { before } else { increment(before) };
         let count = self.count.unwrap_or(again);
-        group.deliver(id, Delivery { consumer, time: self.time, count });
+        group.deliver(id, Delivery { owner: Owner::Consumer(consumer), time: self.time, count });
         match self.just_id {
             true => put_id(reply, id),
             false => put_entry(reply, entry),
@@ -285,12 +349,7 @@ pub(super) fn xclaim(call: &mut Call<'_>) -> CommandResult {
                 last = parse_id(value, 0)?;
                 2
             }
-            () => {
-                let mut text = b"ERR Unrecognized XCLAIM option '".to_vec();
-                text.extend_from_slice(clip(arg, usize::MAX));
-                text.push(b'\'');
-                return Err(text.into());
-            }
+            () => return Err(unknown_option("XCLAIM", arg)),
         };
     }
     let reply = &mut call.reply;
@@ -364,7 +423,7 @@ pub(super) fn xautoclaim(call: &mut Call<'_>) -> CommandResult {
             see_consumer(group, args.get(2), now);
             let mut pending = group.as_ref().pending(start);
             let is_due = |entry: &PendingEntry| {
-                idle(now, entry.delivery.time) >= min_idle || group.log.get(entry.id).is_none()
+                entry.delivery.is_idle_for(min_idle, now) || group.log.get(entry.id).is_none()
             };
             let looked_at = pending.by_ref().take(most.saturating_mul(ATTEMPTS));
             let due: Vec<PendingEntry> = looked_at.filter(is_due).take(most).metered().collect();
@@ -414,16 +473,16 @@ pub(super) fn xpending(call: &mut Call<'_>) -> CommandResult {
     let (from, to) = (parse_start(args.get(first))?, parse_end(args.get(first + 1))?);
     let stream = call.tables.stream(key)?.ok_or_else(missing)?;
     let group = stream.group(name).ok_or_else(missing)?;
-    let wanted = |entry: &PendingEntry| idle(now, entry.delivery.time) >= min_idle;
+    let wanted = |entry: &PendingEntry| entry.delivery.is_idle_for(min_idle, now);
     let reply = &mut call.reply;
     let begun = reply.bytes();
     let mut put = |entry: PendingEntry| {
-        let PendingEntry { id, delivery: Delivery { consumer, time, count } } = entry;
+        let PendingEntry { id, delivery } = entry;
         reply.array(4);
         put_id(reply, id);
-        reply.bulk(group.consumer_name(consumer));
-        reply.int(idle(now, time) as i64);
-        reply.int(count as i64);
+        reply.bulk(group.owner_name(delivery.owner));
+        reply.int(delivery.idle(now).map_or(-1, |idle| idle as i64));
+        reply.int(delivery.count as i64);
     };
     let inside = |entry: &PendingEntry| entry.id <= to;
     let number = if args.len() > first + 3 {

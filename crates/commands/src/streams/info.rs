@@ -25,7 +25,7 @@ pub(super) fn stream(call: &mut Call<'_>) -> CommandResult {
         _ => return Err(wrong_arguments("XINFO", args.get(0))),
     };
     let (reply, log) = (&mut call.reply, stream.log());
-    reply.map(if full.is_some() { 9 } else { 10 });
+    reply.map(if full.is_some() { 15 } else { 16 });
     reply.bulk(b"length");
     reply.count(log.len());
     let blocks = log.blocks();
@@ -43,6 +43,19 @@ pub(super) fn stream(call: &mut Call<'_>) -> CommandResult {
     reply.int(log.added() as i64);
     reply.bulk(b"recorded-first-entry-id");
     put_id(reply, log.first().map_or(EntryId::MIN, |entry| entry.id));
+    let summary = stream.producer_summary();
+    let (producers, records) = stream.producers().map_or((0, 0), |all| all.tracked(call.now));
+    for (name, number) in [
+        ("idmp-duration", summary.retention.seconds),
+        ("idmp-maxsize", summary.retention.records),
+        ("pids-tracked", producers as u64),
+        ("iids-tracked", records as u64),
+        ("iids-added", summary.added),
+        ("iids-duplicates", summary.duplicates),
+    ] {
+        reply.bulk(name.as_bytes());
+        reply.int(number as i64);
+    }
     match full {
         None => summarise(stream, reply),
         Some(most) => show_all(stream, most, reply),
@@ -71,7 +84,7 @@ fn show_all(stream: &Stream, most: usize, reply: &mut Reply<'_>) {
     reply.array(stream.groups_len());
     for group in stream.groups() {
         let info = group.state();
-        reply.map(7);
+        reply.map(8);
         reply.bulk(b"name");
         reply.bulk(group.name());
         reply.bulk(b"last-delivered-id");
@@ -79,13 +92,15 @@ fn show_all(stream: &Stream, most: usize, reply: &mut Reply<'_>) {
         put_progress(stream.log(), &group, reply);
         reply.bulk(b"pel-count");
         reply.count(info.pending);
+        reply.bulk(b"nacked-count");
+        reply.count(info.released);
         reply.bulk(b"pending");
         let begun = reply.bytes();
         let pending =
             group.pending(EntryId::MIN).take(most).map(|PendingEntry { id, delivery }| {
                 reply.array(4);
                 put_id(reply, id);
-                reply.bulk(group.consumer_name(delivery.consumer));
+                reply.bulk(group.owner_name(delivery.owner));
                 reply.int(delivery.time.0 as i64);
                 reply.int(delivery.count as i64);
             });

@@ -23,7 +23,7 @@ use quorate_base::meter::MeteredIterator;
 use quorate_batch::Args;
 use quorate_store::number::parse_int;
 use quorate_store::stream::{
-    ConsumerNumber, Delivery, EntryId, EntryLog, GroupMut, GroupRef, PendingEntry, Stream,
+    ConsumerNumber, Delivery, EntryId, EntryLog, GroupMut, GroupRef, Owner, PendingEntry, Stream,
     StreamEntry, idle, increment,
 };
 use quorate_store::tables::KeyRef;
@@ -311,7 +311,8 @@ pub(super) fn xreadgroup(call: &mut Call<'_>) -> CommandResult {
 }
 
 /// Returns the group's pending entries that have been idle for `min_idle` milliseconds and are
-/// still in the stream, longest idle first.
+/// still in the stream, longest idle first. As in Redis, released entries count as delivered at
+/// time 0.
 ///
 /// Trimmed entries stay pending, and are usually the longest idle, so skipping them could take
 /// long. Once more have been skipped than there are untrimmed pending entries, the function sorts
@@ -324,7 +325,8 @@ pub(crate) fn claimable<'a>(
 ) -> impl Iterator<Item = EntryId> + use<'a> {
     let is_due = move |(time, _): &(Millis, EntryId)| idle(now, *time) >= min_idle;
     let first = log.first().map_or(EntryId::MAX, |entry| entry.id);
-    let mut by_time = group.deliveries(Millis(0)).take_while(is_due).peekable();
+    let released = group.released().map(|id| (Millis(0), id));
+    let mut by_time = released.chain(group.deliveries(Millis(0))).take_while(is_due).peekable();
     let mut by_id = group.pending(first);
     let mut has_few_untrimmed = false;
     while !has_few_untrimmed && by_time.next_if(|(_, id)| *id < first).is_some() {
@@ -332,12 +334,13 @@ pub(crate) fn claimable<'a>(
     }
     let mut few = Vec::new();
     if has_few_untrimmed {
-        let untrimmed = group.pending(first).map(|entry| (entry.delivery.time, entry.id));
-        few.extend(untrimmed.filter(is_due));
-        few.sort_unstable();
+        few.extend(group.pending(first).filter(|entry| is_due(&(entry.delivery.time, entry.id))));
+        few.sort_unstable_by_key(|PendingEntry { id, delivery }| {
+            (delivery.owner.rank().unwrap_or(u64::MAX), delivery.time, *id)
+        });
     }
-    let due = few.into_iter().chain(by_time.take_while(move |_| !has_few_untrimmed));
-    due.map(|(_, id)| id).filter(|id| log.get(*id).is_some())
+    let many = by_time.take_while(move |_| !has_few_untrimmed).map(|(_, id)| id);
+    few.into_iter().map(|entry| entry.id).chain(many).filter(|id| log.get(*id).is_some())
 }
 
 /// Delivers entries of one stream to a consumer of `XREADGROUP`: new entries, or its own pending
@@ -408,10 +411,10 @@ fn deliver(
         reply.int(idle as i64);
         reply.int(deliveries as i64);
     };
-    let (log, mut number) = (group.log, 0);
+    let (log, owner, mut number) = (group.log, Owner::Consumer(consumer), 0);
     for &id in claimed {
         let Some((entry, before)) = log.get(id).zip(group.delivery(id)) else { continue };
-        group.deliver(id, Delivery { consumer, time: now, count: increment(before.count) });
+        group.deliver(id, Delivery { owner, time: now, count: increment(before.count) });
         put(entry, idle(now, before.time), before.count);
         number += 1;
     }
@@ -420,7 +423,7 @@ fn deliver(
     for entry in new.take(request.count - number).metered() {
         group.advance(entry.id);
         if !request.noack {
-            group.deliver(entry.id, Delivery { consumer, time: now, count: 1 });
+            group.deliver(entry.id, Delivery { owner, time: now, count: 1 });
         }
         put(entry, 0, 0);
         number += 1;

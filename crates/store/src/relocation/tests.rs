@@ -2,12 +2,12 @@ use super::*;
 use crate::fields::{Fields, MemberSet};
 use crate::item::Item;
 use crate::key::KeyHasher;
-use crate::large::Large;
 use crate::long_list::LongList;
 use crate::packed::Element;
 use crate::sorted::SortedSet;
-use crate::stream::{Delivery, EntryId, Stream};
+use crate::stream::{Delivery, EntryId, Owner, Stream};
 use crate::table::Table;
+use crate::value::Large;
 use crate::value::{Value, ValueBuf};
 use quorate_base::ids::Millis;
 
@@ -31,7 +31,10 @@ fn collections(elements: u64) -> [Large; 5] {
         stream.log_mut().append(id, [(&b"field"[..], &text[..])].into_iter());
         stream.edit_group(b"group", |group| {
             let (consumer, _) = group.add_consumer(b"consumer", Millis(1));
-            group.deliver(id, Delivery { consumer, time: Millis(number), count: 1 });
+            group.deliver(
+                id,
+                Delivery { owner: Owner::Consumer(consumer), time: Millis(number), count: 1 },
+            );
         });
     }
     let sorted = Large::SortedSet(Box::new(sorted));

@@ -21,10 +21,10 @@
 //! Deleting an entry removes its bytes, but the entry still counts towards [`ENTRIES_MAX`]. Block
 //! boundaries are visible to clients through approximate trimming.
 
-use super::tree::TreeBlock;
 use super::{EntryFields, EntryId, StreamEntry};
 use crate::memory::class;
 use crate::relocation::{Relocate, Walk};
+use crate::shared_tree::TreeBlock;
 use crate::varint::{put_bytes, put_varint, take_bytes, take_varint, varint_len};
 use quorate_base::error::Damaged;
 

@@ -2,11 +2,16 @@
 //!
 //! Groups and consumers have internal numbers that clients never see. Each pending entry is indexed
 //! three times: by (group, id), by (consumer, id) and by (group, delivery time, id).
+//!
+//! `XNACK` *releases* a pending entry: it stays pending, but belongs to no consumer, and any
+//! consumer may claim it at once. A released entry is indexed by (group, rank, id) instead of by
+//! consumer and time. Ranks count the releases, so that an entry that fails again and again goes to
+//! the back of the queue each time and cannot starve the others.
 
-use super::map::SharedMap;
-use super::tree::Probe;
-use super::{EntryId, EntryLog, increment};
-use crate::relocation::{Relocate, Walk};
+use super::{EntryId, EntryLog, idle, increment};
+use crate::relocation::{Relocate, Walk, without_blocks};
+use crate::shared_map::SharedMap;
+use crate::shared_tree::Probe;
 use quorate_base::ids::Millis;
 use std::cmp::Ordering;
 use std::sync::Arc;
@@ -38,6 +43,8 @@ pub struct ConsumerGroup {
     pub read: Option<u64>,
     /// The number of pending entries.
     pub pending: usize,
+    /// The number of pending entries that are released.
+    pub released: usize,
     /// The number of consumers.
     pub consumers: usize,
 }
@@ -56,15 +63,50 @@ pub(super) struct Consumer {
     pub(super) pending: usize,
 }
 
+/// The holder of a pending entry.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Owner {
+    /// The entry is released, with this rank. Lower ranks are claimed first.
+    Released(u64),
+    /// The entry was last delivered to this consumer.
+    Consumer(ConsumerNumber),
+}
+
+impl Owner {
+    /// The owner of an entry in a stream that is being [merged](super::Stream::merge), until a
+    /// later part names one. It is less than any other owner.
+    pub const UNKNOWN: Owner = Owner::Released(0);
+
+    /// Returns the rank of a released entry.
+    pub fn rank(self) -> Option<u64> {
+        match self {
+            Owner::Released(rank) => Some(rank),
+            Owner::Consumer(_) => None,
+        }
+    }
+}
+
 /// The delivery details of a pending entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Delivery {
-    /// The consumer that owns the entry.
-    pub consumer: ConsumerNumber,
-    /// The time of the most recent delivery.
+    /// The entry's holder.
+    pub owner: Owner,
+    /// The time of the most recent delivery, or 0 if the entry is released.
     pub time: Millis,
     /// The number of deliveries.
     pub count: u64,
+}
+
+impl Delivery {
+    /// Returns the milliseconds since the delivery, or `None` if the entry is released.
+    pub fn idle(&self, now: Millis) -> Option<u64> {
+        self.owner.rank().is_none().then(|| idle(now, self.time))
+    }
+
+    /// Returns whether the entry is released, or was delivered at least `ms` milliseconds ago.
+    pub fn is_idle_for(&self, ms: u64, now: Millis) -> bool {
+        self.idle(now).is_none_or(|idle| idle >= ms)
+    }
 }
 
 /// An entry that was delivered but not yet acknowledged.
@@ -85,6 +127,8 @@ pub(super) struct Groups {
     pub(super) pending: SharedMap<(u64, EntryId), Delivery>,
     owned: SharedMap<(u64, EntryId), ()>,
     by_time: SharedMap<(u64, Millis, EntryId), ()>,
+    /// The released entries by (group, rank, id), with the name of the group.
+    pub(super) released: SharedMap<(u64, u64, EntryId), Name>,
     /// The internal number of the most recently created group, from which the next is assigned. It
     /// is not persisted: decoding renumbers the groups.
     last_group: u64,
@@ -93,7 +137,7 @@ pub(super) struct Groups {
 }
 
 /// Returns the allocation size of a name in bytes.
-fn name_bytes(name: &[u8]) -> usize {
+pub(super) fn name_bytes(name: &[u8]) -> usize {
     crate::memory::class(2 * size_of::<usize>() + name.len())
 }
 
@@ -105,7 +149,7 @@ impl Groups {
     pub(super) fn bytes(&self) -> usize {
         let maps = self.groups.bytes() + self.consumers.bytes() + self.numbers.bytes();
         let pending = self.pending.bytes() + self.owned.bytes() + self.by_time.bytes();
-        size_of::<Groups>() + self.names + maps + pending
+        size_of::<Groups>() + self.names + maps + pending + self.released.bytes()
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = GroupRef<'_>> {
@@ -122,7 +166,8 @@ impl Groups {
             return false;
         }
         self.last_group += 1;
-        let group = ConsumerGroup { number: self.last_group, last, read, pending: 0, consumers: 0 };
+        let number = self.last_group;
+        let group = ConsumerGroup { number, last, read, pending: 0, released: 0, consumers: 0 };
         self.names += name_bytes(name);
         self.groups.insert(name.into(), group);
         true
@@ -152,6 +197,8 @@ impl Groups {
         self.pending.remove_run(&first, |(number, _)| *number == group.number);
         let oldest = (group.number, Millis(0), EntryId::MIN);
         self.by_time.remove_run(&oldest, |(number, ..)| *number == group.number);
+        let lowest = (group.number, 0, EntryId::MIN);
+        self.released.remove_run(&lowest, |(number, ..)| *number == group.number);
         true
     }
 
@@ -178,39 +225,65 @@ impl Groups {
         self.consumers.insert(number, consumer);
     }
 
-    /// Records a delivery in the pending indexes of the group and of the consumer, and takes the
-    /// entry from any previous owner. Returns the delivery that it replaces, if any.
+    /// Records a delivery in the pending indexes and in the counters of the group called `name`,
+    /// and takes the entry from any previous owner.
     pub(super) fn record_delivery(
         &mut self,
-        group: u64,
+        name: &Name,
+        group: &mut ConsumerGroup,
         id: EntryId,
         delivery: Delivery,
-    ) -> Option<Delivery> {
-        let old = self.pending.insert((group, id), delivery);
-        if let Some(old) = old {
-            self.by_time.remove(&(group, old.time, id));
+    ) {
+        let old = self.pending.insert((group.number, id), delivery);
+        let keeps_owner = old.is_some_and(|old| old.owner == delivery.owner);
+        match old {
+            Some(old) => self.unindex(group, id, old, keeps_owner),
+            None => group.pending += 1,
         }
-        self.by_time.insert((group, delivery.time, id), ());
-        if old.is_none_or(|old| old.consumer != delivery.consumer) {
-            if let Some(old) = old {
-                self.disown(old.consumer, id);
+        match delivery.owner {
+            Owner::Released(rank) => {
+                self.released.insert((group.number, rank, id), name.clone());
+                group.released += 1;
             }
-            let ConsumerNumber(consumer) = delivery.consumer;
-            self.owned.insert((consumer, id), ());
-            self.consumers.edit(&consumer, |consumer| consumer.pending += 1);
+            Owner::Consumer(ConsumerNumber(consumer)) => {
+                self.by_time.insert((group.number, delivery.time, id), ());
+                if !keeps_owner {
+                    self.owned.insert((consumer, id), ());
+                    self.consumers.edit(&consumer, |consumer| consumer.pending += 1);
+                }
+            }
         }
-        old
     }
 
-    fn disown(&mut self, ConsumerNumber(consumer): ConsumerNumber, id: EntryId) {
-        self.owned.remove(&(consumer, id));
-        self.consumers.edit(&consumer, |consumer| consumer.pending -= 1);
+    /// Removes a delivery from the secondary indexes. A redelivery to the same consumer sets
+    /// `keeps_owner`, which saves two updates of that consumer's index.
+    fn unindex(
+        &mut self,
+        group: &mut ConsumerGroup,
+        id: EntryId,
+        old: Delivery,
+        keeps_owner: bool,
+    ) {
+        match old.owner {
+            Owner::Released(rank) => {
+                self.released.remove(&(group.number, rank, id));
+                group.released -= 1;
+            }
+            Owner::Consumer(ConsumerNumber(consumer)) => {
+                self.by_time.remove(&(group.number, old.time, id));
+                if !keeps_owner {
+                    self.owned.remove(&(consumer, id));
+                    self.consumers.edit(&consumer, |consumer| consumer.pending -= 1);
+                }
+            }
+        }
     }
 
     pub(super) fn shrink(&mut self, blocks: &mut usize) -> bool {
         self.pending.shrink(blocks)
             || self.owned.shrink(blocks)
             || self.by_time.shrink(blocks)
+            || self.released.shrink(blocks)
             || self.consumers.shrink(blocks)
             || self.numbers.shrink(blocks)
             || self.groups.shrink(blocks)
@@ -225,21 +298,26 @@ impl Groups {
         self.pending.check();
         self.owned.check();
         assert_eq!(self.numbers.len(), self.consumers.len());
-        assert_eq!(self.owned.len(), self.pending.len());
-        assert_eq!(self.by_time.len(), self.pending.len());
+        assert_eq!(self.owned.len() + self.released.len(), self.pending.len());
+        assert_eq!(self.by_time.len(), self.owned.len());
         for ((group, id), delivery) in self.pending.iter() {
-            assert!(self.by_time.get(&(*group, delivery.time, *id)).is_some());
+            match delivery.owner.rank() {
+                Some(rank) => assert!(self.released.get(&(*group, rank, *id)).is_some()),
+                None => assert!(self.by_time.get(&(*group, delivery.time, *id)).is_some()),
+            }
         }
         let names = self.groups.iter().map(|(name, _)| name);
         let names = names.chain(self.consumers.iter().map(|(_, consumer)| &consumer.name));
         assert_eq!(self.names, names.map(|name| name_bytes(name)).sum::<usize>());
         for group in self.iter() {
             assert_eq!(group.state().pending, group.pending(EntryId::MIN).count());
+            assert_eq!(group.state().released, group.released().count());
             assert_eq!(group.state().consumers, group.consumers().count());
             for consumer in group.consumers() {
                 let pending: Vec<_> = consumer.pending(EntryId::MIN).collect();
                 assert_eq!(consumer.pending_len(), pending.len());
-                assert!(pending.iter().all(|entry| entry.delivery.consumer == consumer.number()));
+                let owner = Owner::Consumer(consumer.number());
+                assert!(pending.iter().all(|entry| entry.delivery.owner == owner));
             }
         }
     }
@@ -279,9 +357,18 @@ impl<'a> GroupRef<'a> {
         ConsumerRef::new(self.groups, self.group, number)
     }
 
-    /// Returns the name of a consumer in this group.
-    pub fn consumer_name(&self, ConsumerNumber(number): ConsumerNumber) -> &'a [u8] {
+    /// Returns the name of a pending entry's consumer. It is empty if the entry is released, which
+    /// is how Redis reports it.
+    pub fn owner_name(&self, owner: Owner) -> &'a [u8] {
+        let Owner::Consumer(ConsumerNumber(number)) = owner else { return b"" };
         self.groups.consumers.get(&number).map_or(b"", |consumer| &consumer.name)
+    }
+
+    /// Returns the ids of the released entries, in the order of their release.
+    pub fn released(&self) -> impl Iterator<Item = EntryId> + use<'a> {
+        let number = self.group.number;
+        let rows = self.groups.released.from(&(number, 0, EntryId::MIN));
+        rows.take_while(move |((group, ..), _)| *group == number).map(|((.., id), _)| *id)
     }
 
     /// Returns the group's pending entries whose id is at least `from`.
@@ -293,7 +380,7 @@ impl<'a> GroupRef<'a> {
     }
 
     /// Returns the delivery time and id of the pending entries that were last delivered at `from`
-    /// or later, oldest first.
+    /// or later, oldest first. Released entries are omitted.
     pub fn deliveries(&self, from: Millis) -> impl Iterator<Item = (Millis, EntryId)> + use<'a> {
         let number = self.group.number;
         let rows = self.groups.by_time.from(&(number, from, EntryId::MIN));
@@ -465,8 +552,16 @@ impl GroupMut<'_> {
 
     /// Adds an entry to the pending list, or replaces its delivery details.
     pub fn deliver(&mut self, id: EntryId, delivery: Delivery) {
-        let old = self.groups.record_delivery(self.group.number, id, delivery);
-        self.group.pending += usize::from(old.is_none());
+        self.groups.record_delivery(&self.name, &mut self.group, id, delivery);
+    }
+
+    /// Makes an entry pending and released, behind all other released entries of the group.
+    pub fn release(&mut self, id: EntryId, count: u64) {
+        let number = self.group.number;
+        let last = self.groups.released.before(&(number + 1, 0, EntryId::MIN));
+        let rank = last.filter(|((group, ..), _)| *group == number).map_or(0, |row| row.0.1);
+        let owner = Owner::Released(rank.saturating_add(1));
+        self.deliver(id, Delivery { owner, time: Millis(0), count });
     }
 
     /// Removes an entry from the pending list. Returns whether it was pending.
@@ -474,12 +569,13 @@ impl GroupMut<'_> {
         let Some(delivery) = self.groups.pending.remove(&(self.group.number, id)) else {
             return false;
         };
-        self.groups.by_time.remove(&(self.group.number, delivery.time, id));
-        self.groups.disown(delivery.consumer, id);
+        self.groups.unindex(&mut self.group, id, delivery, false);
         self.group.pending -= 1;
         true
     }
 }
+
+without_blocks!(ConsumerGroup, Consumer, Delivery);
 
 impl Relocate for Groups {
     fn relocate(&mut self, walk: &mut Walk) {
@@ -490,6 +586,7 @@ impl Relocate for Groups {
             &mut self.pending,
             &mut self.owned,
             &mut self.by_time,
+            &mut self.released,
         ]);
     }
 }

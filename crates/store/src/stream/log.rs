@@ -1,9 +1,9 @@
 //! The entry log of a stream.
 
 use super::block::{BlockEntries, BlockSize, EntryBlock};
-use super::tree::SharedTree;
 use super::{COUNTER_MAX, EntryId, StreamEntry, increment};
 use crate::relocation::{Relocate, Walk};
+use crate::shared_tree::SharedTree;
 use quorate_base::error::Damaged;
 
 /// A stream's entries, and the ids and counters that outlive deleted entries.

@@ -1,15 +1,16 @@
 //! Assembly of a stream from parts in the order of an RDB file: entries first, then each group's
-//! pending entries, then the consumers that own them.
+//! pending entries, then their owners, and finally the records of producers.
 //!
-//! A part is itself a stream. A pending entry whose owner is not known yet belongs to a
-//! *placeholder*: a consumer with an empty name, a last-seen time of 0 and no active time.
+//! A part is itself a stream. A pending entry whose owner is not known yet has [`Owner::UNKNOWN`].
 
-use super::{ConsumerRef, Delivery, EntryId, GroupMut, PendingEntry, Stream};
-use quorate_base::ids::Millis;
+use super::{
+    Delivery, EntryId, GroupMut, GroupRef, MessageRecord, Owner, PendingEntry, Producers, Stream,
+};
 
 impl Stream {
-    /// Adds the entries, groups, consumers and pending entries of `part`. Entries that do not
-    /// follow the last id are ignored. Merging a part again has no effect, even after later parts.
+    /// Adds the entries, groups, consumers, pending entries and records of `part`. Entries that do
+    /// not follow the last id are ignored. Merging a part again has no effect, even after later
+    /// parts.
     pub fn merge(&mut self, part: &Stream) {
         let (log, other) = (&mut self.log, &part.log);
         for entry in other.range(EntryId::MIN, EntryId::MAX) {
@@ -22,35 +23,41 @@ impl Stream {
         );
         for group in part.groups() {
             self.create_group(group.name(), group.state().last, group.state().read);
-            self.edit_group(group.name(), |merged| {
-                group.consumers().for_each(|consumer| merge_consumer(merged, consumer));
-                let unnamed = merged.as_ref().consumer(b"");
-                if unnamed.is_some_and(|one| is_placeholder(one) && one.pending_len() == 0) {
-                    merged.remove_consumer(b"");
-                }
-            });
+            self.edit_group(group.name(), |merged| merge_group(merged, group));
+        }
+        if let Some(producers) = part.producers() {
+            merge_producers(self.producers_mut(), producers);
         }
     }
 }
 
-fn merge_consumer(group: &mut GroupMut<'_>, consumer: ConsumerRef<'_>) {
-    let (number, _) = group.add_consumer(consumer.name(), consumer.seen());
-    let is_owner = !is_placeholder(consumer);
-    if is_owner {
-        group.touch_consumer(number, consumer.seen());
+fn merge_group(merged: &mut GroupMut<'_>, part: GroupRef<'_>) {
+    for consumer in part.consumers() {
+        let (number, _) = merged.add_consumer(consumer.name(), consumer.seen());
+        if let Some(active) = consumer.active() {
+            merged.activate_consumer(number, active);
+        }
     }
-    if let Some(active) = consumer.active() {
-        group.activate_consumer(number, active);
-    }
-    for PendingEntry { id, delivery } in consumer.pending(EntryId::MIN) {
+    for PendingEntry { id, mut delivery } in part.pending(EntryId::MIN) {
+        // The two streams number their consumers independently.
+        if let Owner::Consumer(_) = delivery.owner {
+            let number = merged.consumer(part.owner_name(delivery.owner));
+            delivery.owner = number.map_or(Owner::UNKNOWN, Owner::Consumer);
+        }
         // One part supplies the time and the count, and another may supply the owner.
-        let old = group.delivery(id).unwrap_or(Delivery { consumer: number, ..delivery });
-        let consumer = if is_owner { number } else { old.consumer };
+        let old = merged.delivery(id).unwrap_or(delivery);
         let (time, count) = (old.time.max(delivery.time), old.count.max(delivery.count));
-        group.deliver(id, Delivery { consumer, time, count });
+        merged.deliver(id, Delivery { owner: old.owner.max(delivery.owner), time, count });
     }
 }
 
-fn is_placeholder(consumer: ConsumerRef<'_>) -> bool {
-    consumer.name().is_empty() && consumer.seen() == Millis(0) && consumer.active().is_none()
+fn merge_producers(merged: &mut Producers, part: &Producers) {
+    if merged.summary.retention != part.summary.retention {
+        merged.set_retention(part.summary.retention);
+    }
+    merged.summary.added = merged.summary.added.max(part.summary.added);
+    merged.summary.duplicates = merged.summary.duplicates.max(part.summary.duplicates);
+    for ((producer, message), id) in part.ids.iter() {
+        merged.insert(MessageRecord { producer, message, id: *id });
+    }
 }

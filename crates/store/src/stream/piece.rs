@@ -5,11 +5,13 @@
 //! block (a leaf of one of the stream's trees):
 //!
 //! ```text
-//! 0 metadata    last id, largest deleted id, entries added, 0 if there are no groups
+//! 0 metadata    last id, largest deleted id, entries added, flags for groups and producers,
+//!               and with producers: seconds, records, records added, duplicates
 //! 1 groups      row count | name, last delivered id, optional entries-read counter | ..
 //! 2 consumers   row count | number, group, name, seen time, active time + 1 or 0 | ..
-//! 3 pending     group | row count | consumer, id, delivery time, delivery count | ..
+//! 3 pending     group | row count | consumer or 0 and a rank, id, delivery time, delivery count | ..
 //! 4 entries     one block
+//! 5 records     row count | producer, message, id | ..
 //! ```
 //!
 //! Parts appear in this order, so each refers only to earlier parts and can be validated
@@ -17,8 +19,8 @@
 //! of range.
 
 use super::block::EntryBlock;
-use super::group::{Consumer, ConsumerGroup, ConsumerNumber, Delivery, Groups, Name};
-use super::{COUNTER_MAX, EntryId, Stream};
+use super::group::{Consumer, ConsumerGroup, ConsumerNumber, Delivery, Groups, Name, Owner};
+use super::{COUNTER_MAX, EntryId, MessageRecord, ProducerSummary, Producers, Retention, Stream};
 use crate::varint::{put_bytes, put_varint, take_bytes, take_varint};
 use quorate_base::error::Damaged;
 use quorate_base::ids::Millis;
@@ -34,6 +36,11 @@ const GROUPS: u64 = 1;
 const CONSUMERS: u64 = 2;
 const PENDING: u64 = 3;
 const ENTRIES: u64 = 4;
+const RECORDS: u64 = 5;
+
+/// The flags in the metadata.
+const HAS_GROUPS: u64 = 1;
+const HAS_PRODUCERS: u64 = 2;
 
 const TRUNCATED: &str = "truncated piece";
 
@@ -44,6 +51,7 @@ enum StreamPart<'a> {
     Consumers(&'a [(u64, Consumer)]),
     Pending(&'a [((u64, EntryId), Delivery)]),
     Entries(&'a EntryBlock),
+    Records(&'a [((Name, Name), EntryId)]),
 }
 
 impl Stream {
@@ -68,7 +76,7 @@ impl Stream {
     /// which is 0 for the first part. Returns the next position, or `None` at the end.
     ///
     /// Equal streams produce the same set of lines, although their blocks and the numbers of their
-    /// consumers may differ.
+    /// consumers may differ. The order of released entries is not covered.
     pub(crate) fn describe_part(&self, at: u64, show: &mut dyn FnMut(&[u8])) -> Option<u64> {
         let mut out = Vec::new();
         let mut emit = |mark: u64, numbers: &[u64], words: &mut dyn Iterator<Item = &[u8]>| {
@@ -84,6 +92,9 @@ impl Stream {
                 let (last, removed) = (self.log.last_id(), self.log.max_removed_id());
                 let state = [last.ms, last.seq, removed.ms, removed.seq, self.log.added()];
                 emit(METADATA, &state, &mut std::iter::empty());
+                if self.producer_summary() != ProducerSummary::default() {
+                    emit(METADATA, &numbers_of(self.producer_summary()), &mut std::iter::empty());
+                }
             }
             StreamPart::Groups(rows) => {
                 for (name, group) in rows {
@@ -100,9 +111,9 @@ impl Stream {
                 }
             }
             StreamPart::Pending(rows) => {
-                for ((_, id), delivery) in rows {
-                    let owner = self.consumer_numbered(delivery.consumer).into_iter();
-                    let words = &mut owner.flat_map(|owner| [&owner.group[..], &owner.name[..]]);
+                for row @ ((_, id), delivery) in rows {
+                    let (group, consumer) = self.names_of(row);
+                    let words = &mut std::iter::once(group).chain(consumer);
                     emit(PENDING, &[id.ms, id.seq, delivery.time.0, delivery.count], words);
                 }
             }
@@ -110,6 +121,11 @@ impl Stream {
                 for entry in block.iter() {
                     let words = &mut entry.fields.flat_map(|(name, value)| [name, value]);
                     emit(ENTRIES, &[entry.id.ms, entry.id.seq], words);
+                }
+            }
+            StreamPart::Records(rows) => {
+                for ((producer, message), id) in rows {
+                    emit(RECORDS, &[id.ms, id.seq], &mut [&producer[..], &message[..]].into_iter());
                 }
             }
         }
@@ -136,6 +152,10 @@ impl Stream {
                     .log
                     .block_from(place)
                     .map(|(place, block)| (place, StreamPart::Entries(block))),
+                RECORDS => self
+                    .producers()
+                    .and_then(|producers| producers.ids.rows_from(place))
+                    .map(|(place, rows)| (place, StreamPart::Records(rows))),
                 _ => return None,
             };
             if let Some((place, part)) = found {
@@ -152,7 +172,11 @@ impl Stream {
                 put_id(out, self.log.last_id());
                 put_id(out, self.log.max_removed_id());
                 put_varint(out, self.log.added());
-                put_varint(out, u64::from(self.groups.is_some()));
+                let groups = if self.groups.is_some() { HAS_GROUPS } else { 0 };
+                put_varint(out, groups | self.producers().map_or(0, |_| HAS_PRODUCERS));
+                if let Some(producers) = self.producers() {
+                    numbers_of(producers.summary).into_iter().for_each(|n| put_varint(out, n));
+                }
             }
             StreamPart::Groups(rows) => {
                 put_varint(out, GROUPS);
@@ -177,12 +201,18 @@ impl Stream {
             }
             StreamPart::Pending(rows) => {
                 for run in rows.chunk_by(|((group, _), _), ((next, _), _)| group == next) {
-                    let Some((_, delivery)) = run.first() else { continue };
+                    let Some(first) = run.first() else { continue };
                     put_varint(out, PENDING);
-                    put_bytes(out, self.group_of(delivery.consumer));
+                    put_bytes(out, self.names_of(first).0);
                     put_varint(out, run.len() as u64);
                     for ((_, id), delivery) in run {
-                        put_varint(out, delivery.consumer.0);
+                        match delivery.owner {
+                            Owner::Consumer(ConsumerNumber(number)) => put_varint(out, number),
+                            Owner::Released(rank) => {
+                                put_varint(out, 0);
+                                put_varint(out, rank);
+                            }
+                        }
                         put_id(out, *id);
                         put_varint(out, delivery.time.0);
                         put_varint(out, delivery.count);
@@ -193,16 +223,29 @@ impl Stream {
                 put_varint(out, ENTRIES);
                 block.put(out);
             }
+            StreamPart::Records(rows) => {
+                put_varint(out, RECORDS);
+                put_varint(out, rows.len() as u64);
+                for ((producer, message), id) in rows {
+                    put_bytes(out, producer);
+                    put_bytes(out, message);
+                    put_id(out, *id);
+                }
+            }
         }
     }
 
-    /// Returns the name of the group that a consumer belongs to.
-    fn group_of(&self, number: ConsumerNumber) -> &[u8] {
-        self.consumer_numbered(number).map_or(b"", |consumer| &consumer.group)
-    }
-
-    fn consumer_numbered(&self, ConsumerNumber(number): ConsumerNumber) -> Option<&Consumer> {
-        self.groups.as_ref()?.consumers.get(&number)
+    /// Returns the names of a pending entry's group and, unless it is released, of its consumer.
+    fn names_of(&self, row: &((u64, EntryId), Delivery)) -> (&[u8], Option<&[u8]>) {
+        let ((group, id), delivery) = *row;
+        let names = self.groups.as_deref().and_then(|groups| match delivery.owner {
+            Owner::Released(rank) => Some((&**groups.released.get(&(group, rank, id))?, None)),
+            Owner::Consumer(ConsumerNumber(number)) => {
+                let consumer = groups.consumers.get(&number)?;
+                Some((&*consumer.group, Some(&*consumer.name)))
+            }
+        });
+        names.unwrap_or_else(|| unreachable!("the secondary indexes cover every pending entry"))
     }
 
     /// Returns a progress counter for a stream that is being rebuilt from pieces. Each piece
@@ -211,7 +254,8 @@ impl Stream {
         let rows =
             |groups: &Groups| groups.groups.len() + groups.consumers.len() + groups.pending.len();
         let rows = self.groups.as_deref().map_or(0, rows);
-        (usize::from(self.has_metadata()) + rows + self.log.len()) as u64
+        let records = self.producers().map_or(0, |producers| producers.ids.len());
+        (usize::from(self.has_metadata()) + rows + self.log.len() + records) as u64
     }
 
     /// Returns the amount by which the piece between two positions increases [`Stream::progress`].
@@ -224,6 +268,7 @@ impl Stream {
                 StreamPart::Consumers(rows) => rows.len(),
                 StreamPart::Pending(rows) => rows.len(),
                 StreamPart::Entries(block) => block.live(),
+                StreamPart::Records(rows) => rows.len(),
             };
             at = found + 1;
         }
@@ -231,7 +276,7 @@ impl Stream {
     }
 
     fn has_metadata(&self) -> bool {
-        self.log.last_id() > EntryId::MIN || self.groups.is_some()
+        self.log.last_id() > EntryId::MIN || self.groups.is_some() || self.producers.is_some()
     }
 
     /// Decodes a piece into the stream. Pieces must be applied in order, starting with a new
@@ -243,6 +288,10 @@ impl Stream {
             match mark {
                 METADATA => self.take_metadata(&mut rest)?,
                 ENTRIES => self.log.push(EntryBlock::take(&mut rest)?)?,
+                RECORDS => {
+                    let producers = self.producers.as_deref_mut().ok_or("unexpected records")?;
+                    producers.take_records(&mut rest)?;
+                }
                 GROUPS | CONSUMERS | PENDING => {
                     if !self.log.is_empty() {
                         return Err("consumer groups after entries".into());
@@ -261,14 +310,41 @@ impl Stream {
     }
 
     fn take_metadata(&mut self, rest: &mut &[u8]) -> Result<(), Damaged> {
-        if !self.log.is_empty() || self.log.last_id() != EntryId::MIN || self.groups.is_some() {
+        if !self.log.is_empty() || self.has_metadata() {
             return Err("duplicate stream header".into());
         }
         let last = EntryId::take(rest).ok_or(TRUNCATED)?;
         let removed = EntryId::take(rest).ok_or(TRUNCATED)?;
         self.log.set_ids(last, removed, take_varint(rest).ok_or(TRUNCATED)?);
-        if take_varint(rest).ok_or(TRUNCATED)? > 0 {
+        let mut number = || take_varint(rest).ok_or(TRUNCATED);
+        let flags = number()?;
+        if flags & HAS_GROUPS != 0 {
             self.groups = Some(Box::default());
+        }
+        if flags & HAS_PRODUCERS != 0 {
+            let retention = Retention::new(number()?, number()?).ok_or("invalid retention")?;
+            let (added, duplicates) = (number()?.min(COUNTER_MAX), number()?.min(COUNTER_MAX));
+            self.producers_mut().summary = ProducerSummary { retention, added, duplicates };
+        }
+        Ok(())
+    }
+}
+
+fn numbers_of(ProducerSummary { retention, added, duplicates }: ProducerSummary) -> [u64; 4] {
+    [retention.seconds, retention.records, added, duplicates]
+}
+
+impl Producers {
+    fn take_records(&mut self, rest: &mut &[u8]) -> Result<(), Damaged> {
+        for _ in 0..take_varint(rest).ok_or(TRUNCATED)? {
+            let producer = take_bytes(rest).ok_or(TRUNCATED)?;
+            let message = take_bytes(rest).ok_or(TRUNCATED)?;
+            let id = EntryId::take(rest).ok_or(TRUNCATED)?;
+            let before = self.ids.len();
+            self.insert(MessageRecord { producer, message, id });
+            if self.ids.len() == before {
+                return Err("duplicate or surplus record of a producer".into());
+            }
         }
         Ok(())
     }
@@ -327,23 +403,26 @@ impl Groups {
         let name = take_bytes(rest).ok_or(TRUNCATED)?;
         let rows = take_varint(rest).ok_or(TRUNCATED)?;
         let group = self.get(name).ok_or("pending entries without a group")?;
-        let number = group.state().number;
         let mut before = group.last_pending().map(|entry| entry.id);
+        let (shared, mut state) = self.groups.row(&name).cloned().ok_or(TRUNCATED)?;
         for _ in 0..rows {
-            let consumer = ConsumerNumber(take_varint(rest).ok_or(TRUNCATED)?);
+            let owner = match take_varint(rest).ok_or(TRUNCATED)? {
+                0 => Owner::Released(take_varint(rest).ok_or(TRUNCATED)?),
+                number if self.consumers.get(&number).is_some_and(|one| *one.group == *name) => {
+                    Owner::Consumer(ConsumerNumber(number))
+                }
+                _ => return Err("pending entry for an unknown consumer".into()),
+            };
             let id = EntryId::take(rest).ok_or(TRUNCATED)?;
             let time = take_time(rest)?;
             let count = take_varint(rest).ok_or(TRUNCATED)?;
-            if self.consumers.get(&consumer.0).is_none_or(|owner| *owner.group != *name) {
-                return Err("pending entry for an unknown consumer".into());
-            }
             if before.is_some_and(|before| id <= before) {
                 return Err("pending entries out of order".into());
             }
             before = Some(id);
-            self.record_delivery(number, id, Delivery { consumer, time, count });
+            self.record_delivery(&shared, &mut state, id, Delivery { owner, time, count });
         }
-        self.groups.edit(&name, |group| group.pending += rows as usize);
+        self.groups.edit(&name, |group| *group = state);
         Ok(())
     }
 }

@@ -47,7 +47,7 @@ fn content(stream: &Stream) -> StreamModel {
         let state = group.state();
         let consumers = group.consumers().map(|c| (c.name().to_vec(), c.seen().0)).collect();
         let pending = group.pending(EntryId::MIN).map(|PendingEntry { id, delivery }| {
-            let name = group.consumer_name(delivery.consumer).to_vec();
+            let name = group.owner_name(delivery.owner).to_vec();
             (id, (name, delivery.time.0, delivery.count))
         });
         let pending = pending.collect();
@@ -108,6 +108,9 @@ enum StreamOp {
     TrimToEntry(prop::sample::Index, bool),
     Create(u8, bool),
     Destroy(u8),
+    Release(u8, prop::sample::Index),
+    /// Records a message of a producer.
+    Record(u8, u8),
     Consumer(u8, u8),
     RemoveConsumer(u8, u8),
     /// Delivers the next entries.
@@ -133,6 +136,8 @@ fn acts() -> impl Strategy<Value = StreamOp> {
         2 => (0..4u8, 0..40u8).prop_map(|(group, name)| StreamOp::RemoveConsumer(group, name)),
         8 => (0..4u8, 0..40u8, 1..60u8).prop_map(|(g, name, n)| StreamOp::Deliver(g, name, n)),
         4 => (0..4u8, 0..40u8, index()).prop_map(|(g, name, at)| StreamOp::Claim(g, name, at)),
+        4 => (0..4u8, index()).prop_map(|(g, at)| StreamOp::Release(g, at)),
+        4 => (0..4u8, 0..40u8).prop_map(|(producer, name)| StreamOp::Record(producer, name)),
         6 => (0..4u8, index(), 1..40u8).prop_map(|(g, at, n)| StreamOp::Acknowledge(g, at, n)),
         3 => Just(StreamOp::Clone),
     ]
@@ -217,7 +222,10 @@ fn act(stream: &mut Stream, plain: &mut StreamModel, now: u64, act: &StreamOp) {
             let from = group.as_ref().state().last.next().unwrap();
             for entry in log.range(from, EntryId::MAX).take(usize::from(*number)) {
                 group.advance(entry.id);
-                group.deliver(entry.id, Delivery { consumer, time, count: 1 });
+                group.deliver(
+                    entry.id,
+                    Delivery { owner: Owner::Consumer(consumer), time, count: 1 },
+                );
                 model.last = entry.id;
                 model.pending.insert(entry.id, (name.to_vec(), now, 1));
             }
@@ -229,10 +237,20 @@ fn act(stream: &mut Stream, plain: &mut StreamModel, now: u64, act: &StreamOp) {
             let Some(id) = pick(known, index) else { return };
             let Some(consumer) = group.consumer(&name) else { return };
             let count = group.delivery(id).map_or(1, |delivery| delivery.count + 1);
-            group.deliver(id, Delivery { consumer, time, count });
+            group.deliver(id, Delivery { owner: Owner::Consumer(consumer), time, count });
             let known = model.pending.insert(id, (name.to_vec(), now, count));
             assert_eq!(known.map_or(1, |(.., count)| count + 1), count);
         }),
+        StreamOp::Release(group, index) => with(stream, plain, *group, |group, model| {
+            let Some(id) = pick(model.pending.keys(), index) else { return };
+            group.release(id, 7);
+            assert_eq!(group.as_ref().released().last(), Some(id));
+            model.pending.insert(id, (Vec::new(), 0, 7));
+        }),
+        StreamOp::Record(producer, message) => {
+            let (producer, message, id) = (&[*producer], &[*message], stream.log().last_id());
+            stream.producers_mut().add(MessageRecord { producer, message, id });
+        }
         StreamOp::Acknowledge(group, index, number) => {
             with(stream, plain, *group, |group, model| {
                 for _ in 0..*number {
@@ -472,7 +490,7 @@ fn a_stream_of_one_entry_is_small() {
 /// Returns the encoding of a stream with one entry, one group and one consumer, and these counters.
 fn encoded(added: u64, read: u64, consumer: u64) -> Vec<u8> {
     let mut bytes = Vec::new();
-    let state = [0, 1, 0, 0, 0, added, u64::MAX];
+    let state = [0, 1, 0, 0, 0, added, 1];
     let group = [1, 1, 1, u64::from(b'g'), 0, 0, 1, read];
     let consumer = [2, 1, consumer, 1, u64::from(b'g'), 1, u64::from(b'c'), u64::MAX, u64::MAX];
     for number in [&state[..], &group, &consumer, &[4]].concat() {
@@ -480,6 +498,17 @@ fn encoded(added: u64, read: u64, consumer: u64) -> Vec<u8> {
     }
     block::EntryBlock::new(id(1, 0), [(&b"f"[..], &b"v"[..])].into_iter(), 0).put(&mut bytes);
     bytes
+}
+
+#[test]
+fn a_part_with_a_lower_limit_leaves_no_surplus_records() {
+    let (mut stream, mut part) = (Stream::new(), Stream::new());
+    for message in [b"a", b"b"] {
+        stream.producers_mut().add(MessageRecord { producer: b"p", message, id: id(1, 0) });
+    }
+    part.producers_mut().set_retention(Retention { seconds: 1, records: 1 });
+    stream.merge(&part);
+    assert!(assemble(&pieces(&stream, 100)).is_ok());
 }
 
 #[test]

@@ -29,8 +29,8 @@
 use super::{SPLIT_AHEAD, Table, prefetch};
 use crate::digest::PartialDigest;
 use crate::item::ItemRef;
-use crate::large::Large;
 use crate::pages::{ItemsWriter, PAGE_BYTES, put_page};
+use crate::value::Large;
 use crate::value::Value;
 use quorate_base::ids::TableIndex;
 use quorate_base::slots::{SlotRange, slot_of};
@@ -78,7 +78,7 @@ pub(super) struct TableCopy {
     /// The keys of large items that still need copying, although their segments have been copied.
     large: BTreeSet<Vec<u8>>,
     /// The value that is being copied page by page, and the position of its next page.
-    open: Option<(Paging, u64)>,
+    open: Option<(PagedValue, u64)>,
     /// Whether the old values were dropped for lack of memory. The copy then never completes, and
     /// must be abandoned.
     is_lost: bool,
@@ -96,7 +96,7 @@ enum EarlyCopy {
 }
 
 /// A value that is being written as pages.
-enum Paging {
+enum PagedValue {
     /// The string stored under this key.
     String(Vec<u8>),
     /// A point-in-time clone of a large collection.
@@ -183,7 +183,7 @@ impl Table {
     /// Returns whether the copy with this purpose holds old values, or the clone of a collection.
     pub(crate) fn copy_holds_values(&self, purpose: CopyPurpose) -> bool {
         let holds = |one: &TableCopy| {
-            !one.ahead.is_empty() || matches!(one.open, Some((Paging::Large(_), _)))
+            !one.ahead.is_empty() || matches!(one.open, Some((PagedValue::Large(_), _)))
         };
         self.copies.iter().any(|copying| copying.purpose == purpose && holds(copying))
     }
@@ -226,10 +226,12 @@ impl Table {
                 // Finish the paged value first, because the reader supports only one open value per
                 // table.
                 let next = match &paging {
-                    Paging::String(key) => self
+                    PagedValue::String(key) => self
                         .large_item(key, &rehash)
                         .and_then(|item| put_page(out, copying.label, item.value(), at)),
-                    Paging::Large(large) => put_page(out, copying.label, Value::Large(large), at),
+                    PagedValue::Large(large) => {
+                        put_page(out, copying.label, Value::Large(large), at)
+                    }
                 };
                 copying.open = next.map(|next| (paging, next));
             } else if let Some(ahead) = copying.ahead.pop_front() {
@@ -238,15 +240,15 @@ impl Table {
                         copying.ahead_bytes -= blocks.len();
                         out.extend_from_slice(&blocks);
                     }
-                    EarlyCopy::Pages(large) => copying.open = Some((Paging::Large(large), 0)),
+                    EarlyCopy::Pages(large) => copying.open = Some((PagedValue::Large(large), 0)),
                 }
             } else if let Some(key) = copying.large.pop_first() {
                 if let Some(item) = self.large_item(&key, &rehash)
                     && copying.write_item(item, out)
                 {
                     let paging = match item.value() {
-                        Value::Large(large) => Paging::Large(large.clone()),
-                        Value::Encoded(..) => Paging::String(key),
+                        Value::Large(large) => PagedValue::Large(large.clone()),
+                        Value::Encoded(..) => PagedValue::String(key),
                     };
                     copying.open = Some((paging, 0));
                 }
@@ -302,8 +304,7 @@ impl Table {
                 && self.segments[segment].mark(cell, copying.purpose.bit());
             let Some(item) = self.segments[segment].at(cell).item() else { continue };
             // The remaining pages of the open string must precede all other blocks.
-            let is_it =
-                |paging: &Paging| matches!(paging, Paging::String(key) if key == item.key());
+            let is_it = |paging: &PagedValue| matches!(paging, PagedValue::String(key) if key == item.key());
             if let Some((_, at)) = copying.open.take_if(|(paging, _)| is_it(paging)) {
                 for page in copying.pages(item, at).into_iter().rev() {
                     copying.ahead_bytes += page.bytes();
@@ -359,7 +360,7 @@ impl TableCopy {
     /// counts as much, because the number of blocks that it no longer shares is unknown.
     fn holds_much(&self) -> bool {
         self.ahead_bytes > PAGE_BYTES
-            || matches!(self.open, Some((Paging::Large(_), _)))
+            || matches!(self.open, Some((PagedValue::Large(_), _)))
             || self.ahead.iter().any(|ahead| matches!(ahead, EarlyCopy::Pages(_)))
     }
 

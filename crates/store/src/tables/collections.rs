@@ -5,12 +5,12 @@ use crate::builder::ValueBuilder;
 use crate::collection::{Draft, Form, expect};
 use crate::hash::{HashMut, HashRef};
 use crate::item::Item;
-use crate::large::Large;
 use crate::list::{ListMut, ListRef};
 use crate::set::{SetMut, SetRef};
 use crate::sorted_set::{SortedSetMut, SortedSetRef};
 use crate::stream::Stream;
 use crate::stream_edit::StreamMut;
+use crate::value::Large;
 use crate::value::{Encoding, Value, ValueBuf, ValueType, WrongType};
 use quorate_base::ids::TableIndex;
 
@@ -170,6 +170,23 @@ impl Tables {
             let mut stream = StreamMut::new(draft);
             let result = change(&mut stream);
             (stream.end(), result)
+        })
+    }
+
+    /// Runs `change` on the value of an existing key, whose type must be `wanted`. This suits a type that has
+    /// no other method here.
+    ///
+    /// # Errors
+    /// Fails if the key holds another type.
+    pub fn edit_value<R>(
+        &mut self,
+        key: KeyRef<'_>,
+        wanted: ValueType,
+        change: impl FnOnce(&mut Draft<'_>) -> R,
+    ) -> Result<R, WrongType> {
+        self.edit(key, wanted, Encoding::Plain, |mut draft| {
+            let result = change(&mut draft);
+            (draft, result)
         })
     }
 

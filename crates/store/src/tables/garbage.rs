@@ -1,6 +1,6 @@
 //! Deleted collections, which are freed in short steps so that a `DEL` never pauses the partition.
 
-use crate::large::Large;
+use crate::value::Large;
 use quorate_base::meter;
 
 /// The minimum size in bytes of a deleted collection that is freed incrementally instead of

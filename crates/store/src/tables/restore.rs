@@ -2,8 +2,8 @@
 
 use super::{KeyRef, Tables, ValueBuf};
 use crate::item::{Item, VALUE_BYTES_MAX};
-use crate::large::Large;
 use crate::stream::Stream;
+use crate::value::Large;
 use crate::value::{Encoding, Value};
 use quorate_base::error::Damaged;
 

@@ -754,7 +754,7 @@ fn edits_of_large_collections_are_undone_whatever_their_size() {
     let edit = |tables: &mut Tables, members: std::ops::Range<usize>, version: u8| {
         let names = members.clone().chain([members.start]).map(|at| (at, format!("member:{at}")));
         let names =
-            || names.clone().map(|(at, name)| (at % 3 == version.into(), name.into_bytes()));
+            || names.clone().map(|(at, name)| (at % 3 == usize::from(version), name.into_bytes()));
         let expires = (version == 1).then_some(Millis(u64::MAX >> 20));
         let edited = tables.edit_hash(hash, |hash| {
             names().for_each(|(removes, name)| match removes {

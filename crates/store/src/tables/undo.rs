@@ -28,7 +28,7 @@ use super::keyspace::Keyspace;
 use super::{KeyRef, Tables};
 use crate::item::{Item, ItemRef};
 use crate::journal::{EditJournal, SavedMembers};
-use crate::value::{Encoding, Value, ValueBuf, ValueType};
+use crate::value::{Encoding, Value, ValueBuf};
 use hashbrown::HashMap;
 use quorate_base::ids::{Millis, TableIndex};
 use smallvec::SmallVec;
@@ -211,7 +211,7 @@ impl UndoLog {
         if !self.is_recording || self.covering_record(table, hash, item.key()).is_some() {
             return None;
         }
-        if matches!(item.encoding().value_type(), ValueType::List | ValueType::Stream) {
+        if !item.encoding().value_type().info().has_journal {
             self.push_copy(table, hash, item);
             return None;
         }

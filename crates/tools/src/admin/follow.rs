@@ -140,6 +140,7 @@ pub(super) fn run(mut cluster: Cluster, options: &FollowOptions) -> Result<(), F
     let writable = ["CLUSTER", "WRITABLE"].map(Vec::from).to_vec();
     cluster.nodes.iter_mut().for_each(|node| node.greeting.push(writable.clone()));
     let topology = Topology::discover(&options.source)?;
+    topology.check_creation_defaults()?;
     let timeout = options.timeout;
     let (shards, spool_dir) = (topology.shards.len(), options.spool_dir.clone());
     let spool_dir = spool_dir.unwrap_or_else(std::env::temp_dir);

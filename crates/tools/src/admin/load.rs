@@ -310,8 +310,8 @@ impl<'a> Loader<'a> {
             }
         });
         written?;
-        let (last, notes) = match end.map_err(|error| named(&error))? {
-            ValueEnd::Last(last, notes) => (last, notes),
+        let last = match end.map_err(|error| named(&error))? {
+            ValueEnd::Last(last) => last,
             ValueEnd::Empty => {
                 self.report.note("an empty collection is ignored, as in Redis");
                 return Ok(());
@@ -323,7 +323,8 @@ impl<'a> Loader<'a> {
                 return self.skip(&named(&format!("cannot store {description}")));
             }
         };
-        let kind = last.value_type();
+        let (kind, is_split) =
+            (last.value_type(), is_split || last.module_pieces(self.part_bytes).is_some());
         if is_eventual && (is_split || kind != ValueType::String) {
             return self.skip(&named(&format!(
                 "cannot store this {} in table {table}, which is eventual and takes only short \
@@ -338,7 +339,6 @@ impl<'a> Loader<'a> {
         }
         self.report.count(table, kind, totals.memory);
         self.report.expired += u64::from(expires.is_some_and(|at| at <= self.now));
-        notes.iter().for_each(|note| self.report.note(note));
         if key.has_metadata {
             self.report.note("the metadata that a module attached to a key is dropped");
         }
@@ -405,10 +405,15 @@ impl<'a> Loader<'a> {
             let offset = position.to_string();
             return writer.write_in_order(&[b"SETRANGE", key, offset.as_bytes(), bytes][..]);
         }
-        let payload = part.into_piece(position).ok_or_else(|| of_key(key, DUPLICATES))?;
-        let mut args = restore_command(key, b"0", &payload, self.part_bytes);
-        args.push(b"REPLACE");
-        writer.write_in_order(&args[..])
+        let mut write = |payload: Vec<u8>| {
+            let mut args = restore_command(key, b"0", &payload, self.part_bytes);
+            args.push(b"REPLACE");
+            writer.write_in_order(&args[..])
+        };
+        if let Some(mut pieces) = part.module_pieces(self.part_bytes) {
+            return pieces.try_for_each(write);
+        }
+        write(part.into_piece(position).ok_or_else(|| of_key(key, DUPLICATES))?)
     }
 
     /// Processes the last of several parts, checks the value's length, and sets its expiry.
@@ -420,7 +425,7 @@ impl<'a> Loader<'a> {
         totals: &mut ValueTotals,
     ) -> Result<(), Failure> {
         // The length of a hash falls as its fields expire.
-        let measure = (!last.has_field_expiry()).then(|| length_command(last.value_type()));
+        let measure = last.value_type().info().length_command.filter(|_| !last.has_field_expiry());
         self.put_part(key, last, totals)?;
         let Some(writer) = self.writer() else { return Ok(()) };
         match measure.map(|name| writer.query(name, key)).transpose()? {
@@ -523,18 +528,6 @@ fn restore_command<'c>(
     args.extend([b"RESTORE-NATIVE", key, expires]);
     args.extend(payload.chunks(argument_bytes).flat_map(|chunk| [b"MORE", chunk]).skip(1));
     args
-}
-
-/// Returns the command that reports the length of a value.
-pub(super) fn length_command(kind: ValueType) -> &'static str {
-    match kind {
-        ValueType::String => "STRLEN",
-        ValueType::List => "LLEN",
-        ValueType::Set => "SCARD",
-        ValueType::SortedSet => "ZCARD",
-        ValueType::Hash => "HLEN",
-        ValueType::Stream => "XLEN",
-    }
 }
 
 fn of_key(key: &[u8], problem: &str) -> Failure {

@@ -14,7 +14,6 @@
 //! No epoch revokes a `RENAMENX`. A late one is harmless, because a staging key's name is random,
 //! and is never used for another value. Each merge first deletes the staging keys of earlier ones.
 
-use super::load::length_command;
 use super::retry::RetryingClient;
 use super::writer::{Existing, Writer};
 use super::{fence, show_key, unexpected_reply};
@@ -23,8 +22,8 @@ use quorate_base::ids::{Millis, TableIndex, TableSet};
 use quorate_base::slots::slot_of;
 use quorate_commands::dump::backup::{Commands, commands};
 use quorate_resp::Value;
-use quorate_store::large::Large;
 use quorate_store::pages::PagedItem;
+use quorate_store::value::Large;
 use quorate_store::value::Value as StoredValue;
 
 /// The start of the name of every staging key.
@@ -125,11 +124,13 @@ fn add_in_pieces(
         unreachable!("the number of commands does not depend on the key");
     };
     writes.try_for_each(|args| writer.write_in_order(&args))?;
-    let length = match writer.query(length_command(item.value.encoding().value_type()), &staging)? {
+    // A type without a length rejects a piece whose predecessors are missing, so its key need only exist.
+    let measure = item.value.encoding().value_type().info().length_command;
+    let length = match writer.query(measure.unwrap_or("EXISTS"), &staging)? {
         Value::Int(length) => length.unsigned_abs(),
         other => return Err(unexpected_reply(&other)),
     };
-    let length_min = length_min(item.value);
+    let length_min = measure.map_or(1, |_| length_min(item.value));
     let may_expire = item.expires.is_some() || length_min == 0;
     if length < length_min && !(length == 0 && may_expire) {
         return Err(LOST.into());

@@ -14,6 +14,8 @@ use axum::http::{StatusCode, Uri};
 use axum::{Extension, Json};
 use quorate_base::ids::TableIndex;
 use quorate_console::text::{KeyName, ValueText, prefix};
+use quorate_store::value::ValueType;
+use quorate_store::value::descriptor::Paging;
 use serde_json::json;
 
 /// The number of keys or elements that a page aims for.
@@ -113,22 +115,26 @@ async fn show_page(site: &HttpState, caller: &Caller, uri: &Uri, size: usize) ->
     let mut shown = describe(&mut connection, caller, kind, &key).await?.pop().unwrap_or_default();
     let bytes = shown["bytes"].as_u64().unwrap_or(0);
     let mut value = ValueReader { connection, key: &key[0], bytes, size, cursor };
-    let page = match (shown["type"].as_str().unwrap_or_default(), kind) {
-        ("none", _) => return Err(HttpError::new(StatusCode::NOT_FOUND, "no such key")),
-        (_, TableKind::Siblings) => value.siblings().await?,
+    let stored = shown["type"].as_str().and_then(ValueType::named);
+    let stored = stored.ok_or_else(|| HttpError::new(StatusCode::NOT_FOUND, "no such key"))?;
+    let length = stored.info().length_command.unwrap_or_default();
+    let page = match (kind, stored, stored.info().paging) {
+        (TableKind::Siblings, ..) => value.siblings().await?,
         // Merged values are small, and cannot be read in parts.
-        ("hash", TableKind::Merged) => value.whole("HGETALL", &["field", "value"]).await?,
-        ("set", TableKind::Merged) => value.whole("SMEMBERS", &["member"]).await?,
-        (_, TableKind::Merged) => value.whole("GET", &["value"]).await?,
-        ("string", _) => value.string().await?,
-        ("hash", _) => value.scan(["HSCAN", "HLEN"], &["field", "value"]).await?,
-        ("set", _) => value.scan(["SSCAN", "SCARD"], &["member"]).await?,
-        ("list", _) => value.list().await?,
-        ("zset", _) => value.sorted_set().await?,
-        ("stream", _) => value.stream().await?,
-        (other, _) => {
-            return Err(HttpError::bad_request(format!("cannot show the type {other:?}")));
+        (TableKind::Merged, ValueType::Hash, _) => {
+            value.whole("HGETALL", &["field", "value"]).await?
         }
+        (TableKind::Merged, ValueType::Set, _) => value.whole("SMEMBERS", &["member"]).await?,
+        (TableKind::Merged, ..) => value.whole("GET", &["value"]).await?,
+        (.., Paging::Bytes) => value.string().await?,
+        (.., Paging::Cursor { scan, has_values: true, .. }) => {
+            value.scan([scan, length], &["field", "value"]).await?
+        }
+        (.., Paging::Cursor { scan, .. }) => value.scan([scan, length], &["member"]).await?,
+        (.., Paging::Ranks { range, has_scores: true }) => value.scored([range, length]).await?,
+        (.., Paging::Ranks { range, .. }) => value.indexed([range, length]).await?,
+        (.., Paging::Entries) => value.stream().await?,
+        (.., Paging::Whole(command)) => value.reply_to(command).await?,
     };
     if page.context.is_some() {
         shown["type"] = "siblings".into();
@@ -217,14 +223,14 @@ impl ValueReader<'_> {
         Ok(Page { columns, cells: cells(&found), length, cursor, context: None })
     }
 
-    async fn list(&mut self) -> Result<Page, HttpError> {
-        let (first, elements, page) = self.range(["LRANGE", "LLEN"], &[]).await?;
+    async fn indexed(&mut self, commands: [&str; 2]) -> Result<Page, HttpError> {
+        let (first, elements, page) = self.range(commands, &[]).await?;
         let rows = (first..).zip(elements).flat_map(|(at, one)| [at.to_string().into_bytes(), one]);
         Ok(Page { columns: &["index", "value"], cells: cells(&rows.collect::<Vec<_>>()), ..page })
     }
 
-    async fn sorted_set(&mut self) -> Result<Page, HttpError> {
-        let (_, members, page) = self.range(["ZRANGE", "ZCARD"], &["WITHSCORES"]).await?;
+    async fn scored(&mut self, commands: [&str; 2]) -> Result<Page, HttpError> {
+        let (_, members, page) = self.range(commands, &["WITHSCORES"]).await?;
         Ok(Page { columns: &["member", "score"], cells: cells(&members), ..page })
     }
 
@@ -262,6 +268,31 @@ impl ValueReader<'_> {
         }
         let columns = &["id", "field", "value"];
         Ok(Page { columns, cells: cells(&rows), length, cursor, context: None })
+    }
+
+    /// Shows the reply to a command: a map as a table, and a text in pages.
+    async fn reply_to(&mut self, command: &[&str]) -> Result<Page, HttpError> {
+        let text = match self.call(command[0], &command[1..]).await? {
+            Value::Bulk(text) => text,
+            properties => {
+                return Ok(Page {
+                    columns: &["property", "value"],
+                    cells: cells(&strings(properties)),
+                    ..Page::default()
+                });
+            }
+        };
+        let first = self.offset()?.min(text.len());
+        let shown = prefix(&text[first..], STRING_BYTES);
+        Ok(Page {
+            columns: &["value"],
+            cells: vec![ValueText::new(shown, STRING_BYTES)],
+            length: Some(text.len() as i64),
+            cursor: Some(first + shown.len())
+                .filter(|next| *next < text.len())
+                .map(|next| next.to_string()),
+            context: None,
+        })
     }
 
     async fn siblings(&mut self) -> Result<Page, HttpError> {
@@ -335,14 +366,18 @@ fn scanned(reply: Value) -> Result<(Option<String>, Vec<Vec<u8>>), HttpError> {
     Ok((String::from_utf8(cursor).ok().filter(|cursor| cursor != "0"), strings.collect()))
 }
 
-/// Returns the strings and scores in a reply, in order, however they are nested.
+/// Returns the strings and numbers in a reply, in order, however they are nested.
 fn strings(reply: Value) -> Vec<Vec<u8>> {
     match reply {
         Value::Bulk(bytes) => vec![bytes],
+        Value::Simple(text) => vec![text.into_bytes()],
+        Value::Int(number) => vec![number.to_string().into_bytes()],
         Value::Double(score) => vec![score.to_string().into_bytes()],
         Value::Array(parts) | Value::Set(parts) => parts.into_iter().flat_map(strings).collect(),
         Value::Map(pairs) => {
-            pairs.into_iter().flat_map(<[Value; 2]>::from).flat_map(strings).collect()
+            // A property without a value is omitted.
+            let pairs = pairs.into_iter().map(|(name, value)| [strings(name), strings(value)]);
+            pairs.filter(|[_, value]| !value.is_empty()).flatten().flatten().collect()
         }
         _ => Vec::new(),
     }

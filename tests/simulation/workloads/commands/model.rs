@@ -19,7 +19,9 @@ use quorate_commands::plan::{Plan, RoutingContext, plan};
 use quorate_commands::reply::Reply;
 use quorate_resp::Value;
 use quorate_store::key_state::{HeldValue, KeyState};
+use quorate_store::stream::EntryId;
 use quorate_store::tables::{Access, ItemRef, KeyHasher, Tables};
+use quorate_store::value::{Large, Value as StoredValue};
 use quorate_testkit::rng::SeededRng;
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::discriminant;
@@ -122,8 +124,15 @@ impl Store {
     pub fn run_like(&mut self, command: &Command, reply: &Value) -> Value {
         match (command.spec.name, reply) {
             ("xadd", Value::Bulk(id)) if let Some(at) = command.generated_id() => {
+                let (key, mut copy) = (&command.keys()[0], self.with_keys(&command.keys()));
+                copy.run(command);
+                if copy.last_id(key) == self.last_id(key) {
+                    // The command is a duplicate, or fails, so the clock is irrelevant.
+                    return self.run(command);
+                }
                 let mut command = command.clone();
                 command.args[at].clone_from(id);
+                command.args.insert(2, quorate_commands::REPLICATED.to_vec());
                 self.run(&command)
             }
             ("spop", Value::Bulk(_) | Value::Array(_)) => {
@@ -136,6 +145,11 @@ impl Store {
             }
             _ => self.run(command),
         }
+    }
+
+    fn last_id(&self, (table, key): &Key) -> Option<EntryId> {
+        let stream = self.tables.live_stream(TableIndex::new(*table).unwrap(), key);
+        stream.map(|stream| stream.log().last_id())
     }
 
     /// Returns whether [`Store::run_like`] needs the cluster's reply to predict the effect.
@@ -197,6 +211,11 @@ impl Store {
             let times = [item.expires(), item.is_due(self.now).then_some(self.now)];
             let mut bytes = times.map(|time| time.map_or(0, |time| time.0).to_le_bytes()).concat();
             item.value().describe(self.tables.hasher(), &mut bytes);
+            // The records of idempotent producers expire without a change of the value.
+            if let StoredValue::Large(Large::Stream(stream)) = item.value() {
+                let records = stream.producers().map_or(0, |all| all.tracked(self.now).1);
+                bytes.extend(records.to_le_bytes());
+            }
             all.insert((table, item.key().to_vec()), bytes);
         });
         all

@@ -16,8 +16,13 @@ use std::fmt;
 pub type Key = (u8, Vec<u8>);
 
 /// The errors that commands return without any fault. The serial run must return the same ones.
-const ERRORS: &[&str] =
-    &["ERR", "WRONGTYPE", "NOGROUP", "BUSYGROUP", "BUSYKEY", "INVALIDOBJ", "CONFLICT", "UNBLOCKED"];
+#[rustfmt::skip]
+const ERRORS: &[&str] = &[
+    "ERR", "WRONGTYPE", "NOGROUP", "BUSYGROUP", "BUSYKEY", "INVALIDOBJ", "CONFLICT", "UNBLOCKED",
+    // As in Redis, many errors of the JSON and Bloom commands have no code.
+    "Err", "Existing key", "Nonscaling", "Bad ", "Unknown argument", "Invalid information", "EOF while",
+    "expected ", "trailing ", "invalid ", "number out", "key must", "control character",
+];
 
 /// A data command with a valid number of arguments, and the table that is selected for it.
 #[derive(Clone, Debug)]
@@ -83,7 +88,8 @@ impl Command {
                 b"*" => return Some(at),
                 b"NOMKSTREAM" | b"KEEPREF" | b"DELREF" | b"ACKED" => 1,
                 b"MAXLEN" | b"MINID" if matches!(&self.args.get(at + 1)?[..], b"=" | b"~") => 3,
-                b"MAXLEN" | b"MINID" | b"LIMIT" => 2,
+                b"MAXLEN" | b"MINID" | b"LIMIT" | b"IDMPAUTO" => 2,
+                b"IDMP" => 3,
                 _ => return None,
             };
         }

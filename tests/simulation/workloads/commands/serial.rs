@@ -17,6 +17,7 @@ use quorate_base::ids::Millis;
 use quorate_batch::machine::Scope;
 use quorate_commands::spec::{BLOCKING, CommandGroup};
 use quorate_resp::Value;
+use quorate_store::value::ValueType;
 use std::collections::BTreeMap;
 use std::fmt::Write;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -125,7 +126,7 @@ impl Round {
             {
                 Some("only a missing reply shows the effect of a command")
             } else if blocks
-                && command.spec.doc.group == CommandGroup::Stream
+                && command.spec.doc.group == CommandGroup::Type(ValueType::Stream)
                 && command.position("BLOCK").is_some()
             {
                 Some(

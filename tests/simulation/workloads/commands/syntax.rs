@@ -8,6 +8,7 @@
 
 use crate::workloads::differential::generator::Generator;
 use quorate_commands::spec::{self, BLOCKING, CommandGroup, Spec};
+use quorate_store::value::ValueType;
 use quorate_testkit::rng::SeededRng;
 
 /// A part of a syntax.
@@ -100,23 +101,28 @@ fn symbol(spec: &Spec, placeholder: &str) -> &'static str {
     match placeholder {
         "key" | "key1" | "key2" | "newkey" | "source" | "sourcekey" | "src" | "destination"
         | "destkey" | "dst" => match group {
-            CommandGroup::String | CommandGroup::Bitmap => "k",
-            CommandGroup::Hash => "hash",
-            CommandGroup::List => "list",
-            CommandGroup::Set => "set",
-            CommandGroup::SortedSet => "zset",
-            CommandGroup::Stream => "stream",
+            CommandGroup::Type(ValueType::String) | CommandGroup::Bitmap => "k",
+            CommandGroup::Type(ValueType::Hash) => "hash",
+            CommandGroup::Type(ValueType::List) => "list",
+            CommandGroup::Type(ValueType::Set) => "set",
+            CommandGroup::Type(ValueType::SortedSet) => "zset",
+            CommandGroup::Type(ValueType::Stream) => "stream",
+            CommandGroup::Type(ValueType::Json) => "document",
+            CommandGroup::Type(ValueType::Bloom) => "filter",
             CommandGroup::HyperLogLog => "hll",
             CommandGroup::Geo => "geo",
             _ => "any|any|numbers",
         },
         "member" | "member1" | "member2" if group == CommandGroup::Geo => "place",
-        "member" | "element" | "pivot" => "element",
+        "member" | "element" | "pivot" | "item" => "element",
         "value" => "v|i",
         "field" => "field",
         "group" => "group",
-        "consumer" => "consumer",
-        "id" | "last-id" => "id|old",
+        "consumer" | "pid" | "iid" => "consumer",
+        "id" | "last-id" | "stream-id" => "id|old",
+        "path" => "path",
+        "json" | "json-string" => "json",
+        "error-rate" => "0.1|0.001",
         "pattern" => "g|other|weight",
         "encoding" => "y",
         "serialized-value" => "dumped",

@@ -14,14 +14,11 @@ use crate::dump::stream::{
 };
 use crate::dump::strings::STRING_COST;
 use crate::streams::NAME_BYTES_MAX;
-use quorate_store::stream::EntryId;
+use quorate_store::stream::{COUNTER_MAX, EntryId, Retention};
 
 /// The number of bytes that a group, a consumer or a pending entry adds to the size of a part,
 /// besides its name.
 const ROW_COST: usize = 4 * STRING_COST;
-
-const PRODUCERS_NOTE: &str = "the idempotent producer records of a stream (XADD IDMP) are dropped";
-const RELEASED_NOTE: &str = "entries released by XNACK stay pending for a consumer named \"\"";
 
 /// The version of the stream format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -63,7 +60,7 @@ pub(crate) fn read_stream(
         reader.read_group()?;
     }
     if layout >= StreamLayout::Idempotent {
-        reader.skip_producers()?;
+        reader.read_producers()?;
     }
     Some(reader.part)
 }
@@ -74,7 +71,7 @@ struct StreamDecoder<'s, 'd, 'a> {
     /// The part that is being decoded. Until the metadata is read, its last id is that of the
     /// latest entry.
     part: DumpedStream,
-    /// The size of the part's groups in bytes.
+    /// The size of the part's groups and records in bytes.
     group_cost: usize,
     /// The number of entries in all parts, and the id of the first.
     entries: u64,
@@ -185,7 +182,13 @@ impl StreamDecoder<'_, '_, '_> {
                 return None;
             }
             self.make_room();
-            self.push_pending(DumpedPending { id, consumer: UNOWNED, delivered, deliveries })?;
+            self.push_pending(DumpedPending {
+                id,
+                consumer: UNOWNED,
+                rank: 0,
+                delivered,
+                deliveries,
+            })?;
         }
         if self.is_split {
             // A part must not contain both appearances of a pending entry.
@@ -197,9 +200,8 @@ impl StreamDecoder<'_, '_, '_> {
         }
         if self.layout >= StreamLayout::Released {
             let released = self.decoder.input.length()?;
-            self.decoder.input.skip(usize::try_from(released).ok()?.checked_mul(16)?)?;
-            if released > 0 && !self.decoder.notes.contains(&RELEASED_NOTE) {
-                self.decoder.notes.push(RELEASED_NOTE);
+            for rank in 1..=released {
+                self.read_owned(|_| Some(UNOWNED), rank)?;
             }
             accounted += released;
         }
@@ -219,45 +221,53 @@ impl StreamDecoder<'_, '_, '_> {
         let owned = input.length()?;
         self.part.groups.last_mut()?.consumers.push(DumpedConsumer { name, seen, active });
         for _ in 0..owned {
-            let id = id_from_bytes(self.decoder.input.array()?);
-            self.make_room();
-            let group = self.part.groups.last_mut()?;
-            let consumer = u32::try_from(group.consumers.len() - 1).ok()?;
-            if self.is_split {
-                self.push_pending(DumpedPending { id, consumer, delivered: 0, deliveries: 0 })?;
-                continue;
-            }
-            let at = group.pending.binary_search_by_key(&id, |pending| pending.id).ok()?;
-            if std::mem::replace(&mut group.pending[at].consumer, consumer) != UNOWNED {
-                return None;
-            }
+            self.read_owned(|group| u32::try_from(group.consumers.len() - 1).ok(), 0)?;
         }
         Some(owned)
     }
 
-    /// Skips the settings and records with which Redis detects a repeated `XADD IDMP`.
-    fn skip_producers(&mut self) -> Option<()> {
-        let input = &mut *self.decoder.input;
-        input.skip_lengths(2)?;
-        let producers = input.length()?;
-        for _ in 0..producers {
-            input.skip_string()?;
-            for _ in 0..input.length()? {
-                input.skip_string()?;
-                read_id(input)?;
-            }
+    /// Reads the id of a pending entry, and sets its consumer and its rank.
+    fn read_owned(&mut self, consumer: fn(&DumpedGroup) -> Option<u32>, rank: u64) -> Option<()> {
+        let id = id_from_bytes(self.decoder.input.array()?);
+        self.make_room();
+        let group = self.part.groups.last_mut()?;
+        let consumer = consumer(group)?;
+        if self.is_split {
+            return self.push_pending(DumpedPending { id, consumer, rank, ..Default::default() });
         }
-        self.decoder.notes.extend((producers > 0).then_some(PRODUCERS_NOTE));
-        input.skip_lengths(2)
+        let at = group.pending.binary_search_by_key(&id, |pending| pending.id).ok()?;
+        let pending = &mut group.pending[at];
+        let was_unowned = (pending.consumer, pending.rank) == (UNOWNED, 0);
+        (pending.consumer, pending.rank) = (consumer, rank);
+        was_unowned.then_some(())
     }
 
-    /// Reads the name of a group or a consumer, and adds its row to the size of the part.
+    /// Reads the settings and records with which a stream detects a repeated `XADD IDMP`.
+    fn read_producers(&mut self) -> Option<()> {
+        let input = &mut *self.decoder.input;
+        self.part.summary.retention = Retention::new(input.length()?, input.length()?)?;
+        for _ in 0..input.length()? {
+            let producer = self.read_name()?;
+            for _ in 0..self.decoder.input.length()? {
+                self.make_room();
+                self.group_cost += producer.len();
+                let (message, id) = (self.read_name()?, read_id(self.decoder.input)?);
+                self.part.records.push((producer.clone(), message, id));
+            }
+        }
+        self.part.summary.added = self.decoder.input.length()?.min(COUNTER_MAX);
+        self.part.summary.duplicates = self.decoder.input.length()?.min(COUNTER_MAX);
+        Some(())
+    }
+
+    /// Reads the name of a group, consumer, producer or message, and adds its row to the size of the part.
     fn read_name(&mut self) -> Option<Vec<u8>> {
         let (head, mut name) = (self.decoder.input.string_head()?, Vec::new());
         if head.len() > NAME_BYTES_MAX {
             self.decoder.reject(|| {
                 format!(
-                    "a stream with a group or consumer name of more than {NAME_BYTES_MAX} bytes"
+                    "a stream with a group, consumer or producer name or an idempotent ID of more \
+                     than {NAME_BYTES_MAX} bytes"
                 )
             });
             self.decoder.input.skip_body(head)?;
@@ -283,7 +293,7 @@ impl StreamDecoder<'_, '_, '_> {
     /// Emits the part. The next part repeats the metadata, the current group and its current
     /// consumer.
     fn emit_part(&mut self) {
-        let DumpedStream { last, max_deleted, added, .. } = self.part;
+        let DumpedStream { last, max_deleted, added, summary, .. } = self.part;
         let current = self.part.groups.last().map(|group| DumpedGroup {
             name: group.name.clone(),
             pending: Vec::new(),
@@ -291,7 +301,8 @@ impl StreamDecoder<'_, '_, '_> {
             ..*group
         });
         let groups = current.into_iter().collect();
-        let next = DumpedStream { last, max_deleted, added, groups, ..DumpedStream::default() };
+        let next =
+            DumpedStream { last, max_deleted, added, groups, summary, ..DumpedStream::default() };
         let part = std::mem::replace(&mut self.part, next);
         self.decoder.emit(Dumped::Stream(Box::new(part)));
         (self.group_cost, self.is_split) = (0, true);

@@ -4,10 +4,10 @@ use super::*;
 use crate::dump::crc64::crc64;
 use quorate_base::ids::{TableIndex, TableSet};
 use quorate_store::fields::Fields;
-use quorate_store::large::Large;
 use quorate_store::number::parse_int;
 use quorate_store::pages::PagedItem;
 use quorate_store::tables::{Access, Expires, KeyHasher, Tables};
+use quorate_store::value::Large;
 use quorate_store::value::Value;
 
 const NOW: Millis = Millis(1_000);

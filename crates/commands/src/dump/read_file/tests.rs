@@ -35,7 +35,7 @@ fn read(source: &mut dyn BufRead) -> Result<Vec<String>, RdbError> {
             RdbRecord::Key(RdbKey { db, name, expires, has_metadata }) => {
                 let mut lengths = Vec::new();
                 let value = match reader.value(32, &mut |part, _| lengths.push(part.length()))? {
-                    ValueEnd::Last(last, _) => {
+                    ValueEnd::Last(last) => {
                         lengths.push(last.length());
                         format!("{} {lengths:?}", last.value_type().name())
                     }
@@ -154,7 +154,7 @@ fn long_compressed_string_is_split_without_losing_back_references() {
     let end = crate::dump::decode_parts(&payload, 1000, &mut |part| {
         joined.extend(part.string().unwrap())
     });
-    let Ok(ValueEnd::Last(last, _)) = end else { panic!("{end:?}") };
+    let Ok(ValueEnd::Last(last)) = end else { panic!("{end:?}") };
     assert!([&joined, last.string().unwrap()].concat() == string);
 }
 

@@ -9,6 +9,7 @@
 //! Type -> Length -+-> Range ..                                      string, list, sorted set
 //!                 +-> (Scan -> Probe) ..                            set, hash
 //!                 +-> Entries .. -> Stream -> (Consumers -> Pending ..) ..    stream
+//! Type -> Dump                                                      a module's type, such as JSON
 //! ```
 //!
 //! Sets and hashes have no common order, so the source is scanned and each element is looked up
@@ -18,8 +19,10 @@
 use crate::admin::load::KEY_TOO_LONG;
 use crate::admin::retry::Request;
 use crate::output::Failure;
-use quorate_commands::is_same_hyperloglog;
+use quorate_commands::{dump, is_same_hyperloglog};
 use quorate_resp::Value;
+use quorate_store::value::ValueType;
+use quorate_store::value::descriptor::Paging;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 
@@ -82,6 +85,8 @@ type Element = (Vec<u8>, Vec<u8>);
 #[derive(Debug)]
 enum Step {
     Type,
+    /// Reads a whole value that has no pages.
+    Dump,
     Length,
     /// Reads a page that starts at this index.
     Range(u64),
@@ -111,8 +116,7 @@ pub(super) struct KeyCheck {
     pub(super) key: Vec<u8>,
     rules: Rules,
     step: Step,
-    /// The reply to `TYPE`.
-    kind: String,
+    kind: ValueType,
     /// The time after which the key is absent on both sides.
     expires: Option<i64>,
     lengths: [u64; 2],
@@ -133,7 +137,7 @@ impl KeyCheck {
             key,
             rules,
             step: Step::Type,
-            kind: String::new(),
+            kind: ValueType::String,
             expires: None,
             lengths: [0; 2],
             element_bytes: 0,
@@ -145,14 +149,21 @@ impl KeyCheck {
 
     /// Estimates the bytes that the next round exchanges with one side.
     pub(super) fn round_bytes(&self) -> u64 {
+        if let Step::Dump = self.step {
+            return PAGE_BYTES;
+        }
         let elements = self.page().min(self.lengths[SOURCE].max(self.lengths[CLUSTER]));
         self.key.len() as u64 + elements * self.element_bytes
     }
 
+    fn paging(&self) -> Paging {
+        self.kind.info().paging
+    }
+
     /// Returns the number of elements in a page. The elements of a string are its bytes.
     fn page(&self) -> u64 {
-        match self.kind.as_str() {
-            "string" => PAGE_BYTES,
+        match self.paging() {
+            Paging::Bytes => PAGE_BYTES,
             _ => (PAGE_BYTES / self.element_bytes.max(1)).clamp(1, PAGE_ELEMENTS_MAX),
         }
     }
@@ -164,7 +175,7 @@ impl KeyCheck {
             words.chain(rest.iter().copied()).map(<[u8]>::to_vec).collect()
         };
         let number = |number: u64| number.to_string().into_bytes();
-        let (kind, page) = (self.kind.as_str(), self.page());
+        let (paging, page) = (self.paging(), self.page());
         let group = self.groups.last().map_or(&[][..], Vec::as_slice);
         let is_eventual = side == CLUSTER && self.rules.is_eventual;
         match &self.step {
@@ -172,36 +183,42 @@ impl KeyCheck {
                 vec![request("TYPE", &[]), request("PTTL", &[])]
             }
             Step::Type => vec![request("TYPE", &[]), request("PEXPIRETIME", &[])],
+            Step::Dump => vec![request("DUMP", &[])],
             Step::Length => {
                 let mut requests =
-                    Vec::from_iter(length_command(kind).map(|name| request(name, &[])));
-                if side == CLUSTER && kind != "string" && !is_eventual {
+                    Vec::from_iter(self.kind.info().length_command.map(|name| request(name, &[])));
+                if side == CLUSTER && paging != Paging::Bytes && !is_eventual {
                     requests.push(request("MEMORY USAGE", &[]));
                 }
                 requests
             }
             Step::Range(first) => {
                 let (first, last) = (number(*first), number(first + page - 1));
-                vec![match kind {
-                    "string" => request("GETRANGE", &[&first, &last]),
-                    "list" => request("LRANGE", &[&first, &last]),
-                    _ => request("ZRANGE", &[&first, &last, b"WITHSCORES"]),
+                vec![match paging {
+                    Paging::Ranks { range, has_scores: true } => {
+                        request(range, &[&first, &last, b"WITHSCORES"])
+                    }
+                    Paging::Ranks { range, .. } => request(range, &[&first, &last]),
+                    _ => request("GETRANGE", &[&first, &last]),
                 }]
             }
             Step::Scan { side: scanned, .. } if *scanned != side => Vec::new(),
             Step::Scan { .. } if is_eventual => vec![request("HGETALL", &[])],
             Step::Scan { cursor, .. } => {
-                let name = if kind == "set" { "SSCAN" } else { "HSCAN" };
-                vec![request(name, &[cursor, b"COUNT", &number(page)])]
+                let Paging::Cursor { scan, .. } = paging else {
+                    unreachable!("only such a type is scanned")
+                };
+                vec![request(scan, &[cursor, b"COUNT", &number(page)])]
             }
             Step::Probe { side: scanned, elements, .. } => {
                 let names: Vec<&[u8]> = elements.iter().map(|(name, _)| name.as_slice()).collect();
                 let mut requests = Vec::new();
-                if *scanned != side {
-                    let name = if kind == "set" { "SMISMEMBER" } else { "HMGET" };
-                    requests.push(request(name, &names));
+                if let Paging::Cursor { probe, .. } = paging
+                    && *scanned != side
+                {
+                    requests.push(request(probe, &names));
                 }
-                if kind == "hash" && self.rules.has_field_expiry[side] {
+                if has_fields(self.kind) && self.rules.has_field_expiry[side] {
                     let count = number(names.len() as u64);
                     let head: [&[u8]; 2] = [b"FIELDS", &count];
                     requests.push(request("HPEXPIRETIME", &[&head[..], &names].concat()));
@@ -236,13 +253,14 @@ impl KeyCheck {
         check_errors(replies)?;
         let next = match std::mem::replace(&mut self.step, Step::Type) {
             Step::Type => self.on_type(replies, now)?,
+            Step::Dump => self.on_dump(replies)?,
             Step::Length => self.on_length(replies)?,
             Step::Range(first) => self.on_range(first, replies)?,
             Step::Scan { side, .. } => self.on_scan(side, at(replies[side], 0)?)?,
             Step::Probe { side, cursor, elements } => {
-                match self.kind.as_str() {
-                    "set" => probe_members(&elements, replies)?,
-                    _ => self.probe_fields(side, &elements, replies, now)?,
+                match has_fields(self.kind) {
+                    false => probe_members(&elements, replies)?,
+                    true => self.probe_fields(side, &elements, replies, now)?,
                 }
                 self.after_page(side, cursor)
             }
@@ -262,32 +280,60 @@ impl KeyCheck {
             }
             Ok((kind != "none" && is_live(expires, now)).then_some((kind, expires)))
         })?;
-        let (kind, expires) = match (source, cluster) {
+        let has_fields = |name| ValueType::named(name).is_some_and(has_fields);
+        let (kind, expires) = match (&source, &cluster) {
             (None, None) => return Ok(None),
             (Some((kind, theirs)), Some((other, ours))) if kind == other => {
-                self.same_expiry("expiry", [theirs, ours])?;
-                (kind, theirs.min(ours))
+                self.same_expiry("expiry", [*theirs, *ours])?;
+                (kind, *theirs.min(ours))
             }
-            (Some((kind, expires)), None) if kind == "hash" => {
+            (Some((kind, expires)), None) if has_fields(kind) => {
                 self.absent = Some(CLUSTER);
-                (kind, expires)
+                (kind, *expires)
             }
-            (None, Some((kind, expires))) if kind == "hash" => {
+            (None, Some((kind, expires))) if has_fields(kind) => {
                 self.absent = Some(SOURCE);
-                (kind, expires)
+                (kind, *expires)
             }
-            (Some((kind, _)), None) if length_command(&kind).is_none() => {
-                let found = [kind, "unsupported".into()];
+            (Some((kind, _)), None) if ValueType::named(kind).is_none() => {
+                let found = [kind.clone(), "unsupported".into()];
                 return Err(Stop::Unsupported(Difference { subject: "type".into(), found }));
             }
-            (source, cluster) => {
+            _ => {
                 let describe =
                     |side: Option<(String, _)>| side.map_or(MISSING.into(), |side| side.0);
                 return Err(differs("type", [source, cluster].map(describe)));
             }
         };
-        (self.kind, self.expires) = (kind, (expires >= 0).then_some(expires));
-        Ok(Some(Step::Length))
+        self.kind = ValueType::named(kind).ok_or_else(|| unexpected(&replies[CLUSTER][0]))?;
+        self.expires = (expires >= 0).then_some(expires);
+        Ok(Some(if let Paging::Whole(_) = self.paging() { Step::Dump } else { Step::Length }))
+    }
+
+    fn on_dump(&self, replies: Replies<'_>) -> Result<Option<Step>, Stop> {
+        let payloads = both(|side| Ok(bytes(at(replies[side], 0)?).ok()))?;
+        let [Some(theirs), Some(ours)] = payloads else {
+            return Err(differs(
+                "type",
+                payloads.map(|one| one.map_or(MISSING, |_| self.kind.name()).into()),
+            ));
+        };
+        let values = [theirs, ours].map(dump::decode);
+        match (&values, self.kind.module()) {
+            ([Ok(theirs), Ok(ours)], Some(codec))
+                if (codec.is_equal)(theirs.borrow(), ours.borrow()) =>
+            {
+                Ok(None)
+            }
+            ([Err(error), _], _) => {
+                let found = [error.to_string(), "a value".into()];
+                Err(Stop::Unsupported(Difference { subject: "format".into(), found }))
+            }
+            _ => Err(differs(
+                "value",
+                [theirs, ours].map(|payload| format!("a dump of {} bytes", payload.len())),
+            )),
+        }
     }
 
     fn same_expiry(&self, subject: impl Display, times: [i64; 2]) -> Result<(), Stop> {
@@ -306,28 +352,29 @@ impl KeyCheck {
         let [theirs, ours] = self.lengths;
         self.element_bytes = match replies[CLUSTER].get(1) {
             Some(Value::Int(bytes)) => bytes.unsigned_abs().div_ceil(ours.max(1)),
-            _ if self.kind == "string" => 1,
+            _ if self.paging() == Paging::Bytes => 1,
             // The size is unknown, so use the smallest page.
             _ => PAGE_BYTES,
         };
         // Equal HyperLogLogs may differ in length, and a hash's length includes expired fields.
-        let may_differ =
-            self.kind == "hash" || (self.kind == "string" && theirs.max(ours) <= PAGE_BYTES);
+        let may_differ = has_fields(self.kind)
+            || (self.paging() == Paging::Bytes && theirs.max(ours) <= PAGE_BYTES);
         if !may_differ {
             same("length", self.lengths, u64::to_string)?;
         }
-        Ok(Some(match self.kind.as_str() {
-            "set" | "hash" => Step::Scan { side: SOURCE, cursor: b"0".to_vec() },
-            "stream" => Step::Entries("-".into()),
-            _ => Step::Range(0),
+        Ok(Some(match self.paging() {
+            Paging::Cursor { .. } => Step::Scan { side: SOURCE, cursor: b"0".to_vec() },
+            Paging::Entries => Step::Entries("-".into()),
+            Paging::Bytes | Paging::Ranks { .. } => Step::Range(0),
+            Paging::Whole(_) => Step::Dump,
         }))
     }
 
     fn on_range(&self, first: u64, replies: Replies<'_>) -> Result<Option<Step>, Stop> {
         let pages = both(|side| at(replies[side], 0))?;
-        match self.kind.as_str() {
-            "string" => same_bytes(first, both(|side| bytes(pages[side]))?)?,
-            "list" => {
+        match self.paging() {
+            Paging::Bytes => same_bytes(first, both(|side| bytes(pages[side]))?)?,
+            Paging::Ranks { has_scores: false, .. } => {
                 let pages = both(|side| array(pages[side]))?;
                 same_items(pages, |at| format!("element {}", first + at), show)?;
             }
@@ -349,7 +396,7 @@ impl KeyCheck {
             whole => (b"0".to_vec(), whole),
         };
         let mut elements = Vec::new();
-        for element in page.chunks(if self.kind == "set" { 1 } else { 2 }) {
+        for element in page.chunks(if has_fields(self.kind) { 2 } else { 1 }) {
             let value = element.get(1).map(bytes).transpose()?.unwrap_or_default();
             elements.push((bytes(&element[0])?.to_vec(), value.to_vec()));
         }
@@ -366,7 +413,7 @@ impl KeyCheck {
             return Some(Step::Scan { side, cursor });
         }
         let is_complete =
-            side == CLUSTER || self.kind == "set" || self.lengths == [self.shared_fields; 2];
+            side == CLUSTER || !has_fields(self.kind) || self.lengths == [self.shared_fields; 2];
         (!is_complete).then_some(Step::Scan { side: CLUSTER, cursor })
     }
 
@@ -419,7 +466,13 @@ impl KeyCheck {
         same_properties(
             "",
             streams,
-            &["last-generated-id", "max-deleted-entry-id", "entries-added"],
+            &[
+                "last-generated-id",
+                "max-deleted-entry-id",
+                "entries-added",
+                "idmp-duration",
+                "idmp-maxsize",
+            ],
         )?;
         // Redis does not keep a group's `entries-read` equal on its own replicas.
         let groups = both(|side| at(replies[side], 1))?;
@@ -459,17 +512,9 @@ impl KeyCheck {
     }
 }
 
-/// Returns the command that measures a type, or `None` for a type that Quorate lacks.
-fn length_command(kind: &str) -> Option<&'static str> {
-    Some(match kind {
-        "string" => "STRLEN",
-        "list" => "LLEN",
-        "set" => "SCARD",
-        "hash" => "HLEN",
-        "zset" => "ZCARD",
-        "stream" => "XLEN",
-        _ => return None,
-    })
+/// Returns whether a type's elements have values and expiry times, like the fields of a hash.
+fn has_fields(kind: ValueType) -> bool {
+    matches!(kind.info().paging, Paging::Cursor { has_values: true, .. })
 }
 
 /// Interprets a reply of `PEXPIRETIME`: -1 means no expiry, and -2 no key.
@@ -783,7 +828,7 @@ mod tests {
     #[test]
     fn pages_shrink_as_elements_grow() {
         let mut check = KeyCheck::new(b"k".to_vec(), RULES);
-        (check.kind, check.lengths) = ("list".into(), [10_000_000; 2]);
+        (check.kind, check.lengths) = (ValueType::List, [10_000_000; 2]);
         for (element_bytes, page) in [(8, 1_000), (64 << 10, 4), (50 << 20, 1)] {
             check.element_bytes = element_bytes;
             assert_eq!((check.page(), check.round_bytes()), (page, 1 + page * element_bytes));

@@ -6,6 +6,7 @@
 //! servers.
 
 use crate::admin::retry::Request;
+use quorate_commands::REPLICATED;
 use quorate_commands::argv::Argv;
 use quorate_store::number::parse_int;
 
@@ -13,7 +14,7 @@ use quorate_store::number::parse_int;
 pub(super) fn rewrite(argv: Argv<'_>) -> Option<Request> {
     let named = |name: &str| is(argv, 0, name);
     match () {
-        () if named("xadd") || named("xtrim") => without_limit(argv),
+        () if named("xadd") || named("xtrim") => for_stream(argv),
         () if named("hsetex") => with_fields_last(argv, 2),
         () if named("hpexpireat") => with_fields_last(argv, 1),
         // `MIGRATE` sends this form from a Redis Cluster.
@@ -39,8 +40,11 @@ fn to_request(argv: Argv<'_>) -> Request {
 
 /// Removes `LIMIT` from an `XADD` or `XTRIM`. A primary replaces approximate trimming by its exact
 /// result, but keeps the option, which its replicas ignore.
-fn without_limit(argv: Argv<'_>) -> Option<Request> {
-    let (mut at, mut limits) = (2, Vec::new());
+///
+/// Also marks an idempotent `XADD` as [`REPLICATED`], because the primary has already decided
+/// whether it is a duplicate.
+fn for_stream(argv: Argv<'_>) -> Option<Request> {
+    let (mut at, mut limits, mut is_idempotent) = (2, Vec::new(), false);
     loop {
         let is_any = |at, words: &[&str]| words.iter().any(|word| is(argv, at, word));
         at += match () {
@@ -50,12 +54,19 @@ fn without_limit(argv: Argv<'_>) -> Option<Request> {
                 limits.push(at);
                 2
             }
+            () if is_any(at, &["idmp", "idmpauto"]) => {
+                is_idempotent = true;
+                2 + usize::from(is(argv, at, "idmp"))
+            }
             () => break,
         };
     }
-    (!limits.is_empty()).then(|| {
+    (is_idempotent || !limits.is_empty()).then(|| {
         let mut request = to_request(argv);
         limits.into_iter().rev().for_each(|at| drop(request.drain(at..at + 2)));
+        if is_idempotent {
+            request.insert(2, REPLICATED.to_vec());
+        }
         request
     })
 }
@@ -90,6 +101,7 @@ mod tests {
                 "xadd x nomkstream maxlen = 3 limit 9 1-1 limit 2",
                 "xadd x nomkstream maxlen = 3 1-1 limit 2",
             ),
+            ("XADD x IDMP p limit 1-1 a b", "XADD x replicated IDMP p limit 1-1 a b"),
             ("HSETEX h FNX FIELDS 1 a 1 PXAT 9", "HSETEX h FNX PXAT 9 FIELDS 1 a 1"),
             ("HPEXPIREAT h 9 FIELDS 2 a b NX", "HPEXPIREAT h 9 NX FIELDS 2 a b"),
             ("RESTORE-ASKING k 0 x", "RESTORE k 0 x"),

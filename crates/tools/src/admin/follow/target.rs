@@ -9,6 +9,7 @@ use crate::admin::tables::first_tables;
 use crate::admin::{Cluster, roles, unexpected_reply};
 use crate::output::{self, Failure, Reword};
 use quorate_base::archive::ClusterRole;
+use quorate_commands::FILTER_IS_FULL;
 use quorate_commands::checkpoint::STALE;
 use quorate_resp::{Limits, Value};
 use std::time::Duration;
@@ -251,7 +252,8 @@ fn outcome(replies: &[Value]) -> Outcome {
     match (first_error(replies), replies.last()) {
         (Some((at, error)), _) => failure((at + 1 < replies.len()).then_some(at), error),
         (None, Some(Value::Array(results))) => {
-            first_error(results).map_or(Outcome::Committed, |(at, error)| failure(Some(at), error))
+            let error = (0..).zip(results).find_map(|(at, reply)| Some((at, error_in(reply)?)));
+            error.map_or(Outcome::Committed, |(at, error)| failure(Some(at), error))
         }
         (None, _) => Outcome::Rejected(None, "unexpected reply to EXEC".into()),
     }
@@ -270,6 +272,18 @@ fn first_error(replies: &[Value]) -> Option<(usize, &str)> {
         Value::Error(error) => Some((at, error.as_str())),
         _ => None,
     })
+}
+
+/// Returns the error in a command's reply. `BF.MADD` reports one among the results for its items.
+///
+/// A filter that is full is no error here. The source's filter has the same parameters and bits, so it has
+/// rejected the same item, and Redis replicates such a command nevertheless.
+fn error_in(reply: &Value) -> Option<&str> {
+    match reply {
+        Value::Error(error) => Some(error.as_str()).filter(|error| *error != FILTER_IS_FULL),
+        Value::Array(results) => results.iter().find_map(error_in),
+        _ => None,
+    }
 }
 
 #[cfg(test)]
@@ -312,6 +326,9 @@ mod tests {
             |text: &str| Err(Stop::Rejected(format!("the cluster rejects {text}").into()));
         let any = Checkpoint::new(1, 0);
         assert_eq!(commit(&["*2\r\n+OK\r\n-ERR no\r\n"], &any), rejected("INCR \"a\": ERR no"));
+        let nested = "*2\r\n+OK\r\n*2\r\n:1\r\n-ERR no\r\n";
+        assert_eq!(commit(&[nested], &any), rejected("INCR \"a\": ERR no"));
+        assert_eq!(commit(&[&format!("*2\r\n+OK\r\n-{FILTER_IS_FULL}\r\n")], &any), Ok(()));
         assert_eq!(commit(&["-EXECABORT\r\n"], &any), rejected("the transaction: EXECABORT"));
     }
 }

@@ -2,10 +2,21 @@
 
 use super::checkpoint::layout;
 use super::{SLOTS_MOVED, Stop};
+use crate::admin::call;
 use crate::admin::source::{Shard, Source, SourceOptions, info};
 use crate::link::Link;
 use crate::output::Failure;
+use quorate_resp::Value;
 use std::time::Duration;
+
+/// The settings that give a new stream or Bloom filter its limits, with the values that Quorate always uses.
+const CREATION_DEFAULTS: [(&str, f64); 5] = [
+    ("stream-idmp-duration", 100.0),
+    ("stream-idmp-maxsize", 100.0),
+    ("bf-error-rate", 0.01),
+    ("bf-initial-size", 100.0),
+    ("bf-expansion-factor", 2.0),
+];
 
 /// The timeout for a request to the source, other than `PSYNC`.
 pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
@@ -33,6 +44,29 @@ impl Topology {
         let mut topology = Topology { seed, is_cluster, layout: layout(&shards), shards };
         topology.check_slots()?;
         Ok(topology)
+    }
+
+    /// Fails if the same command would create a different value at the source. The replication stream does not
+    /// show these settings. A source that does not reveal them is assumed to have the defaults.
+    pub(super) fn check_creation_defaults(&self) -> Result<(), Failure> {
+        let requests = CREATION_DEFAULTS.map(|(name, _)| ["CONFIG", "GET", name]);
+        for source in self.shards.iter().map(|shard| &shard.primary) {
+            let mut link = source.link(REQUEST_TIMEOUT)?;
+            for (request, (name, ours)) in requests.iter().zip(CREATION_DEFAULTS) {
+                if let Value::Array(setting) = call(&mut link, request)?
+                    && let Some(Value::Bulk(value)) = setting.last()
+                    && let value = String::from_utf8_lossy(value)
+                    && value.parse() != Ok(ours)
+                {
+                    return Err(format!(
+                        "{source} has `{name} {value}`, but Quorate always uses {ours}: let the application state \
+                         its limits with XCFGSET or BF.RESERVE, and then run `CONFIG SET {name} {ours}` there"
+                    )
+                    .into());
+                }
+            }
+        }
+        Ok(())
     }
 
     pub(super) fn is_sharded(&self) -> bool {

@@ -23,10 +23,11 @@ const UNITS = {
   set: "member",
   zset: "member",
   siblings: "sibling",
+  "ReJSON-RL": "byte",
 };
 
 /** The classes of the columns whose cells are short. */
-const NARROW_COLUMNS = { index: "number muted", score: "number", id: "muted", field: "" };
+const NARROW_COLUMNS = { index: "number muted", score: "number", id: "muted", field: "", property: "" };
 
 export class Data {
   #app;

@@ -1,9 +1,9 @@
 //! An ordered copy-on-write map.
 
-use super::tree::{Probe, SharedTree, TreeBlock};
 use crate::SMALL_BLOCKS;
 use crate::memory::class;
 use crate::relocation::{Relocate, Walk};
+use crate::shared_tree::{Probe, SharedTree, TreeBlock};
 
 /// The row count at which a block splits.
 const ROWS: usize = if SMALL_BLOCKS { 8 } else { 64 };
@@ -11,7 +11,7 @@ const ROWS: usize = if SMALL_BLOCKS { 8 } else { 64 };
 /// An ordered map whose clones share blocks. [`SharedMap::bytes`] excludes heap memory owned by the
 /// keys and values.
 #[derive(Clone)]
-pub(super) struct SharedMap<K: Ord + Clone, V: Clone> {
+pub(crate) struct SharedMap<K: Ord + Clone, V: Clone> {
     tree: SharedTree<MapRows<K, V>>,
     len: usize,
 }
@@ -35,36 +35,36 @@ impl<K: Ord + Clone, V: Clone> Default for SharedMap<K, V> {
 impl<K: Ord + Clone, V: Clone> SharedMap<K, V> {
     /// Returns the number of rows.
     #[inline]
-    pub(super) fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.len
     }
 
     /// Returns the memory usage in bytes.
     #[inline]
-    pub(super) fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         self.tree.bytes()
     }
 
     /// Returns the value for `key`.
     #[inline]
-    pub(super) fn get(&self, key: &impl Probe<K>) -> Option<&V> {
+    pub(crate) fn get(&self, key: &impl Probe<K>) -> Option<&V> {
         self.row(key).map(|(_, value)| value)
     }
 
     /// Returns the stored key and value for `key`.
     #[inline]
-    pub(super) fn row(&self, key: &impl Probe<K>) -> Option<&(K, V)> {
+    pub(crate) fn row(&self, key: &impl Probe<K>) -> Option<&(K, V)> {
         let block = self.tree.find(key)?;
         block.find(key).ok().and_then(|at| block.rows.get(at))
     }
 
     /// Returns the row with the largest key.
-    pub(super) fn last(&self) -> Option<&(K, V)> {
+    pub(crate) fn last(&self) -> Option<&(K, V)> {
         self.tree.last()?.rows.last()
     }
 
     /// Returns the last row whose key is less than `key`.
-    pub(super) fn before(&self, key: &impl Probe<K>) -> Option<&(K, V)> {
+    pub(crate) fn before(&self, key: &impl Probe<K>) -> Option<&(K, V)> {
         let block = self.tree.find(key)?;
         let (Ok(at) | Err(at)) = block.find(key);
         match at.checked_sub(1) {
@@ -74,7 +74,7 @@ impl<K: Ord + Clone, V: Clone> SharedMap<K, V> {
     }
 
     /// Returns the rows whose key is at least `key`, in order.
-    pub(super) fn from<'a>(&'a self, key: &impl Probe<K>) -> MapRowsFrom<'a, K, V> {
+    pub(crate) fn from<'a>(&'a self, key: &impl Probe<K>) -> MapRowsFrom<'a, K, V> {
         let block = self.tree.find(key);
         let rows = block.map_or(&[][..], |block| {
             let (Ok(at) | Err(at)) = block.find(key);
@@ -84,19 +84,19 @@ impl<K: Ord + Clone, V: Clone> SharedMap<K, V> {
     }
 
     /// Returns all rows in key order.
-    pub(super) fn iter(&self) -> MapRowsFrom<'_, K, V> {
+    pub(crate) fn iter(&self) -> MapRowsFrom<'_, K, V> {
         let rows = self.tree.first().map_or(&[][..], |block| &block.rows);
         MapRowsFrom { tree: &self.tree, last: rows.last(), rows }
     }
 
     /// Returns the position and rows of the first block at or after the tree position `place`.
-    pub(super) fn rows_from(&self, place: u64) -> Option<(u64, &[(K, V)])> {
+    pub(crate) fn rows_from(&self, place: u64) -> Option<(u64, &[(K, V)])> {
         let (place, block) = self.tree.block_from(place)?;
         Some((place, &block.rows))
     }
 
     /// Sets the value for `key` and returns the previous value.
-    pub(super) fn insert(&mut self, key: K, value: V) -> Option<V> {
+    pub(crate) fn insert(&mut self, key: K, value: V) -> Option<V> {
         if self.len == 0 {
             self.tree.push(MapRows { rows: vec![(key, value)], added: 0, in_order: false });
             self.len = 1;
@@ -108,7 +108,7 @@ impl<K: Ord + Clone, V: Clone> SharedMap<K, V> {
     }
 
     /// Applies `change` to the value for `key`, if the key exists.
-    pub(super) fn edit<R>(
+    pub(crate) fn edit<R>(
         &mut self,
         key: &impl Probe<K>,
         change: impl FnOnce(&mut V) -> R,
@@ -122,7 +122,7 @@ impl<K: Ord + Clone, V: Clone> SharedMap<K, V> {
     }
 
     /// Removes `key` and returns its value.
-    pub(super) fn remove(&mut self, key: &impl Probe<K>) -> Option<V> {
+    pub(crate) fn remove(&mut self, key: &impl Probe<K>) -> Option<V> {
         self.get(key)?;
         let (_, value) = self.tree.edit(key, |block| {
             let at = block.find(key).ok()?;
@@ -137,7 +137,7 @@ impl<K: Ord + Clone, V: Clone> SharedMap<K, V> {
 
     /// Removes consecutive rows starting at `from`, as long as their keys satisfy `inside`. Returns
     /// the number removed.
-    pub(super) fn remove_run(
+    pub(crate) fn remove_run(
         &mut self,
         from: &impl Probe<K>,
         inside: impl Fn(&K) -> bool,
@@ -159,13 +159,13 @@ impl<K: Ord + Clone, V: Clone> SharedMap<K, V> {
     }
 
     /// Frees at most `blocks` blocks and deducts them from that budget. Returns whether any remain.
-    pub(super) fn shrink(&mut self, blocks: &mut usize) -> bool {
+    pub(crate) fn shrink(&mut self, blocks: &mut usize) -> bool {
         self.tree.shrink(blocks)
     }
 
     /// Asserts the map's invariants.
     #[cfg(test)]
-    pub(super) fn check(&self) {
+    pub(crate) fn check(&self) {
         let blocks = self.tree.check();
         let rows: Vec<_> = blocks.iter().flat_map(|block| &block.rows).collect();
         assert_eq!(rows.len(), self.len);
@@ -246,7 +246,7 @@ impl<K: Ord + Clone, V: Clone> TreeBlock for MapRows<K, V> {
 }
 
 /// An iterator over a map's rows in key order.
-pub(super) struct MapRowsFrom<'a, K: Ord + Clone, V: Clone> {
+pub(crate) struct MapRowsFrom<'a, K: Ord + Clone, V: Clone> {
     tree: &'a SharedTree<MapRows<K, V>>,
     /// The remaining rows of the current block. `last` is that block's last row, whose key is used
     /// to find the next block.
@@ -274,15 +274,18 @@ impl<'a, K: Ord + Clone, V: Clone> Iterator for MapRowsFrom<'a, K, V> {
     }
 }
 
-impl<K: Ord + Clone, V: Clone> Relocate for SharedMap<K, V> {
+impl<K: Ord + Clone, V: Clone + Relocate> Relocate for SharedMap<K, V> {
     fn relocate(&mut self, walk: &mut Walk) {
         self.tree.relocate(walk);
     }
 }
 
-impl<K, V> Relocate for MapRows<K, V> {
+impl<K, V: Relocate> Relocate for MapRows<K, V> {
     fn relocate(&mut self, walk: &mut Walk) {
-        // The only blocks of a row are names, which several maps share.
+        // The only blocks of a key are names, which several maps share.
+        if std::mem::needs_drop::<V>() {
+            walk.children(&mut self.rows, |(_, value), walk| value.relocate(walk));
+        }
         walk.move_buffer(&mut self.rows);
     }
 }

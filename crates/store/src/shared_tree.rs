@@ -24,7 +24,7 @@ const POSITION_BITS: u32 = if SMALL_BLOCKS { 2 } else { 6 };
 const ARC_COUNTERS: usize = 2 * size_of::<usize>();
 
 /// A leaf of the tree: a sequence of elements with ascending keys.
-pub(super) trait TreeBlock: Clone {
+pub(crate) trait TreeBlock: Clone {
     /// The key type that orders the elements.
     type Key: Ord + Clone;
 
@@ -49,7 +49,7 @@ pub(super) trait TreeBlock: Clone {
 
 /// A lookup key: either a `K`, or another type that can be compared with one, such as its borrowed
 /// form.
-pub(super) trait Probe<K> {
+pub(crate) trait Probe<K> {
     /// Compares `self` with `key`.
     fn order(&self, key: &K) -> Ordering;
 }
@@ -63,13 +63,13 @@ impl<K: Ord> Probe<K> for K {
 
 /// An ordered tree of blocks whose clones share nodes.
 #[derive(Clone)]
-pub(super) struct SharedTree<B: TreeBlock> {
-    root: Option<Arc<StreamNode<B>>>,
+pub(crate) struct SharedTree<B: TreeBlock> {
+    root: Option<Arc<SharedNode<B>>>,
     bytes: usize,
 }
 
 #[derive(Clone)]
-enum StreamNode<B: TreeBlock> {
+enum SharedNode<B: TreeBlock> {
     Block(B),
     Inner(Vec<Child<B>>),
 }
@@ -77,7 +77,7 @@ enum StreamNode<B: TreeBlock> {
 #[derive(Clone)]
 struct Child<B: TreeBlock> {
     separator: B::Key,
-    node: Arc<StreamNode<B>>,
+    node: Arc<SharedNode<B>>,
 }
 
 /// The effect of an edit on a node, which its parent must handle.
@@ -98,48 +98,48 @@ impl<B: TreeBlock> Default for SharedTree<B> {
     }
 }
 
-impl<B: TreeBlock> Default for StreamNode<B> {
+impl<B: TreeBlock> Default for SharedNode<B> {
     fn default() -> Self {
-        StreamNode::Inner(Vec::new())
+        SharedNode::Inner(Vec::new())
     }
 }
 
 impl<B: TreeBlock> SharedTree<B> {
     /// Returns the memory usage in bytes. Shared memory is counted in full for every clone.
     #[inline]
-    pub(super) fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         self.bytes
     }
 
     /// Returns the block whose key range covers `key`, or `None` if the tree is empty.
     #[inline]
-    pub(super) fn find(&self, key: &impl Probe<B::Key>) -> Option<&B> {
+    pub(crate) fn find(&self, key: &impl Probe<B::Key>) -> Option<&B> {
         let mut node = self.root.as_deref()?;
         loop {
             match node {
-                StreamNode::Block(block) => return Some(block),
-                StreamNode::Inner(children) => node = &children.get(child_of(children, key))?.node,
+                SharedNode::Block(block) => return Some(block),
+                SharedNode::Inner(children) => node = &children.get(child_of(children, key))?.node,
             }
         }
     }
 
     /// Returns the first block.
-    pub(super) fn first(&self) -> Option<&B> {
+    pub(crate) fn first(&self) -> Option<&B> {
         self.root.as_deref()?.first()
     }
 
     /// Returns the last block.
-    pub(super) fn last(&self) -> Option<&B> {
+    pub(crate) fn last(&self) -> Option<&B> {
         self.root.as_deref()?.last()
     }
 
     /// Returns the block after the one that [`SharedTree::find`] returns for `key`.
-    pub(super) fn after(&self, key: &impl Probe<B::Key>) -> Option<&B> {
+    pub(crate) fn after(&self, key: &impl Probe<B::Key>) -> Option<&B> {
         self.root.as_deref()?.after(key)
     }
 
     /// Returns the block before the one that [`SharedTree::find`] returns for `key`.
-    pub(super) fn before(&self, key: &impl Probe<B::Key>) -> Option<&B> {
+    pub(crate) fn before(&self, key: &impl Probe<B::Key>) -> Option<&B> {
         self.root.as_deref()?.before(key)
     }
 
@@ -147,7 +147,7 @@ impl<B: TreeBlock> SharedTree<B> {
     ///
     /// A position encodes the child indexes on the path to a block. Positions increase in block
     /// order and stay valid until the tree is modified.
-    pub(super) fn block_from(&self, place: u64) -> Option<(u64, &B)> {
+    pub(crate) fn block_from(&self, place: u64) -> Option<(u64, &B)> {
         let root = self.root.as_deref()?;
         root.block_from(root.height(), place)
     }
@@ -157,7 +157,7 @@ impl<B: TreeBlock> SharedTree<B> {
     ///
     /// Any element that `change` adds must be in that block's key range, as `key` is, because the
     /// existing separators are not adjusted.
-    pub(super) fn edit<R>(
+    pub(crate) fn edit<R>(
         &mut self,
         key: &impl Probe<B::Key>,
         change: impl FnOnce(&mut B) -> R,
@@ -174,9 +174,9 @@ impl<B: TreeBlock> SharedTree<B> {
     }
 
     /// Appends a block after all existing blocks.
-    pub(super) fn push(&mut self, block: B) {
+    pub(crate) fn push(&mut self, block: B) {
         let separator = block.first().clone();
-        let node = StreamNode::Block(block);
+        let node = SharedNode::Block(block);
         self.bytes += node.bytes();
         let child = Child { separator, node: Arc::new(node) };
         match self.root.as_mut() {
@@ -190,7 +190,7 @@ impl<B: TreeBlock> SharedTree<B> {
     }
 
     /// Removes the first block, without copying it if it is shared.
-    pub(super) fn pop_first(&mut self) {
+    pub(crate) fn pop_first(&mut self) {
         let Some(root) = self.root.as_mut() else { return };
         match pop_first(root, &mut self.bytes) {
             EditOutcome::Emptied => *self = SharedTree::default(),
@@ -200,7 +200,7 @@ impl<B: TreeBlock> SharedTree<B> {
 
     /// Frees at most `blocks` blocks and deducts them from that budget. Returns whether any remain.
     /// Subtrees shared with a clone stay allocated until that clone is freed.
-    pub(super) fn shrink(&mut self, blocks: &mut usize) -> bool {
+    pub(crate) fn shrink(&mut self, blocks: &mut usize) -> bool {
         while *blocks > 0 {
             let Some(root) = self.root.take() else { break };
             *blocks -= 1;
@@ -217,25 +217,25 @@ impl<B: TreeBlock> SharedTree<B> {
         let Some(lower) = self.root.take() else { return };
         // The first separator is ignored, so any key works.
         let lower = Child { separator: upper.separator.clone(), node: lower };
-        let node = StreamNode::Inner(vec![lower, upper]);
+        let node = SharedNode::Inner(vec![lower, upper]);
         self.bytes += node.bytes();
         self.root = Some(Arc::new(node));
     }
 
     /// Collapses the root while it has only one child.
     fn collapse_root(&mut self) {
-        while let Some(StreamNode::Inner(children)) = self.root.as_deref()
+        while let Some(SharedNode::Inner(children)) = self.root.as_deref()
             && let [only] = children.as_slice()
         {
             let only = only.node.clone();
-            self.bytes -= self.root.as_deref().map_or(0, StreamNode::bytes);
+            self.bytes -= self.root.as_deref().map_or(0, SharedNode::bytes);
             self.root = Some(only);
         }
     }
 
     /// Asserts the tree's invariants and returns the blocks in order.
     #[cfg(test)]
-    pub(super) fn check(&self) -> Vec<&B> {
+    pub(crate) fn check(&self) -> Vec<&B> {
         let mut blocks = Vec::new();
         let mut bytes = 0;
         if let Some(root) = self.root.as_deref() {
@@ -246,23 +246,23 @@ impl<B: TreeBlock> SharedTree<B> {
     }
 }
 
-impl<B: TreeBlock> StreamNode<B> {
+impl<B: TreeBlock> SharedNode<B> {
     /// Returns the memory usage of the node in bytes, including its block's contents or its child
     /// array, but not its descendants.
     fn bytes(&self) -> usize {
-        let unshare = class(ARC_COUNTERS + size_of::<StreamNode<B>>());
+        let unshare = class(ARC_COUNTERS + size_of::<SharedNode<B>>());
         unshare
             + match self {
-                StreamNode::Block(block) => block.bytes(),
-                StreamNode::Inner(children) => children_bytes(children),
+                SharedNode::Block(block) => block.bytes(),
+                SharedNode::Inner(children) => children_bytes(children),
             }
     }
 
     /// Returns the number of levels below this node, which is 0 for a block.
     fn height(&self) -> u32 {
         match self {
-            StreamNode::Block(_) => 0,
-            StreamNode::Inner(children) => {
+            SharedNode::Block(_) => 0,
+            SharedNode::Inner(children) => {
                 1 + children.first().map_or(0, |child| child.node.height())
             }
         }
@@ -270,27 +270,27 @@ impl<B: TreeBlock> StreamNode<B> {
 
     fn first(&self) -> Option<&B> {
         match self {
-            StreamNode::Block(block) => Some(block),
-            StreamNode::Inner(children) => children.first()?.node.first(),
+            SharedNode::Block(block) => Some(block),
+            SharedNode::Inner(children) => children.first()?.node.first(),
         }
     }
 
     fn last(&self) -> Option<&B> {
         match self {
-            StreamNode::Block(block) => Some(block),
-            StreamNode::Inner(children) => children.last()?.node.last(),
+            SharedNode::Block(block) => Some(block),
+            SharedNode::Inner(children) => children.last()?.node.last(),
         }
     }
 
     fn after(&self, key: &impl Probe<B::Key>) -> Option<&B> {
-        let StreamNode::Inner(children) = self else { return None };
+        let SharedNode::Inner(children) = self else { return None };
         let at = child_of(children, key);
         let inside = children.get(at)?.node.after(key);
         inside.or_else(|| children.get(at + 1)?.node.first())
     }
 
     fn before(&self, key: &impl Probe<B::Key>) -> Option<&B> {
-        let StreamNode::Inner(children) = self else { return None };
+        let SharedNode::Inner(children) = self else { return None };
         let at = child_of(children, key);
         let inside = children.get(at)?.node.before(key);
         inside.or_else(|| children.get(at.checked_sub(1)?)?.node.last())
@@ -298,8 +298,8 @@ impl<B: TreeBlock> StreamNode<B> {
 
     fn block_from(&self, height: u32, place: u64) -> Option<(u64, &B)> {
         let children = match self {
-            StreamNode::Block(block) => return (place == 0).then_some((0, block)),
-            StreamNode::Inner(children) => children,
+            SharedNode::Block(block) => return (place == 0).then_some((0, block)),
+            SharedNode::Inner(children) => children,
         };
         let shift = POSITION_BITS * (height - 1);
         let first = usize::try_from(place.checked_shr(shift)?).ok()?;
@@ -314,10 +314,10 @@ impl<B: TreeBlock> StreamNode<B> {
     }
 
     /// Returns whether this node and `next` are small enough to merge.
-    fn should_join(&self, next: &StreamNode<B>) -> bool {
+    fn should_join(&self, next: &SharedNode<B>) -> bool {
         match (self, next) {
-            (StreamNode::Block(block), StreamNode::Block(next)) => block.should_join(next),
-            (StreamNode::Inner(children), StreamNode::Inner(next)) => {
+            (SharedNode::Block(block), SharedNode::Block(next)) => block.should_join(next),
+            (SharedNode::Inner(children), SharedNode::Inner(next)) => {
                 children.len() + next.len() <= FANOUT / 2
             }
             _ => false,
@@ -335,14 +335,14 @@ impl<B: TreeBlock> StreamNode<B> {
     ) {
         *bytes += self.bytes();
         match self {
-            StreamNode::Block(block) => {
+            SharedNode::Block(block) => {
                 assert_eq!(height, 0, "all blocks are equally deep");
                 assert!(block.len() > 0, "an empty block is removed");
                 assert!(least.is_none_or(|least| least <= block.first()));
                 assert!(end.is_none_or(|end| block.first() < end));
                 blocks.push(block);
             }
-            StreamNode::Inner(children) => {
+            SharedNode::Inner(children) => {
                 assert!((1..=FANOUT).contains(&children.len()));
                 for (at, child) in children.iter().enumerate() {
                     let least = if at == 0 { least } else { Some(&child.separator) };
@@ -374,9 +374,9 @@ fn child_of<B: TreeBlock>(children: &[Child<B>], key: &impl Probe<B::Key>) -> us
 /// copy's capacity may differ.
 #[inline]
 fn unshare<'a, B: TreeBlock>(
-    node: &'a mut Arc<StreamNode<B>>,
+    node: &'a mut Arc<SharedNode<B>>,
     bytes: &mut usize,
-) -> &'a mut StreamNode<B> {
+) -> &'a mut SharedNode<B> {
     let shared = Arc::strong_count(node) > 1;
     if shared {
         *bytes -= node.bytes();
@@ -389,13 +389,13 @@ fn unshare<'a, B: TreeBlock>(
 }
 
 fn edit<B: TreeBlock, R>(
-    node: &mut Arc<StreamNode<B>>,
+    node: &mut Arc<SharedNode<B>>,
     key: &impl Probe<B::Key>,
     change: impl FnOnce(&mut B) -> R,
     bytes: &mut usize,
 ) -> (R, EditOutcome<B>) {
     match unshare(node, bytes) {
-        StreamNode::Block(block) => {
+        SharedNode::Block(block) => {
             let (len, held) = (block.len(), block.bytes());
             let result = change(block);
             let changed = match block.len() {
@@ -403,7 +403,7 @@ fn edit<B: TreeBlock, R>(
                 left if left < len => EditOutcome::Shrunk,
                 _ => block.split().map_or(EditOutcome::Contained, |upper| {
                     let separator = upper.first().clone();
-                    let node = StreamNode::Block(upper);
+                    let node = SharedNode::Block(upper);
                     *bytes += node.bytes();
                     EditOutcome::Split(Child { separator, node: Arc::new(node) })
                 }),
@@ -411,7 +411,7 @@ fn edit<B: TreeBlock, R>(
             *bytes = *bytes + block.bytes() - held;
             (result, changed)
         }
-        StreamNode::Inner(children) => {
+        SharedNode::Inner(children) => {
             let at = child_of(children, key);
             let (result, changed) = edit(&mut children[at].node, key, change, bytes);
             (result, apply_child_outcome(children, at, changed, bytes))
@@ -452,7 +452,7 @@ fn rearrange<B: TreeBlock>(
             }
             let upper = children.split_off(children.len() / 2);
             let separator = upper[0].separator.clone();
-            let node = StreamNode::Inner(upper);
+            let node = SharedNode::Inner(upper);
             *bytes += node.bytes();
             return EditOutcome::Split(Child { separator, node: Arc::new(node) });
         }
@@ -479,8 +479,8 @@ fn join<B: TreeBlock>(children: &mut Vec<Child<B>>, at: usize, bytes: &mut usize
     let left = &mut children[at].node;
     *bytes -= left.bytes() + right.node.bytes();
     match (Arc::make_mut(left), &*right.node) {
-        (StreamNode::Block(block), StreamNode::Block(next)) => block.join(next),
-        (StreamNode::Inner(children), StreamNode::Inner(next)) => {
+        (SharedNode::Block(block), SharedNode::Block(next)) => block.join(next),
+        (SharedNode::Inner(children), SharedNode::Inner(next)) => {
             let joint = children.len();
             children.extend_from_slice(next);
             // This was a first child, so its own separator was ignored. Use the one from its old
@@ -496,21 +496,21 @@ fn join<B: TreeBlock>(children: &mut Vec<Child<B>>, at: usize, bytes: &mut usize
 /// Appends a block at the right edge of the subtree. If the subtree is full, returns a new sibling
 /// for the parent to add.
 fn push<B: TreeBlock>(
-    node: &mut Arc<StreamNode<B>>,
+    node: &mut Arc<SharedNode<B>>,
     child: Child<B>,
     bytes: &mut usize,
 ) -> Option<Child<B>> {
-    if let StreamNode::Block(_) = **node {
+    if let SharedNode::Block(_) = **node {
         return Some(child);
     }
-    let StreamNode::Inner(children) = unshare(node, bytes) else { return Some(child) };
+    let SharedNode::Inner(children) = unshare(node, bytes) else { return Some(child) };
     let rest = match children.last_mut() {
         Some(last) => push(&mut last.node, child, bytes)?,
         None => child,
     };
     if children.len() == FANOUT {
         let separator = rest.separator.clone();
-        let node = StreamNode::Inner(vec![rest]);
+        let node = SharedNode::Inner(vec![rest]);
         *bytes += node.bytes();
         return Some(Child { separator, node: Arc::new(node) });
     }
@@ -520,20 +520,20 @@ fn push<B: TreeBlock>(
     None
 }
 
-fn pop_first<B: TreeBlock>(node: &mut Arc<StreamNode<B>>, bytes: &mut usize) -> EditOutcome<B> {
-    if let StreamNode::Block(_) = **node {
+fn pop_first<B: TreeBlock>(node: &mut Arc<SharedNode<B>>, bytes: &mut usize) -> EditOutcome<B> {
+    if let SharedNode::Block(_) = **node {
         return EditOutcome::Emptied;
     }
-    let StreamNode::Inner(children) = unshare(node, bytes) else { return EditOutcome::Emptied };
+    let SharedNode::Inner(children) = unshare(node, bytes) else { return EditOutcome::Emptied };
     let changed = pop_first(&mut children[0].node, bytes);
     apply_child_outcome(children, 0, changed, bytes)
 }
 
 /// Frees the last block below `node`, or drops one reference to a shared subtree. Returns the
 /// remaining subtree.
-fn shrink<B: TreeBlock>(node: Arc<StreamNode<B>>) -> Option<Arc<StreamNode<B>>> {
+fn shrink<B: TreeBlock>(node: Arc<SharedNode<B>>) -> Option<Arc<SharedNode<B>>> {
     let mut node = node;
-    if let Some(StreamNode::Inner(children)) = Arc::get_mut(&mut node) {
+    if let Some(SharedNode::Inner(children)) = Arc::get_mut(&mut node) {
         let last = children.pop()?;
         if let Some(left) = shrink(last.node) {
             children.push(Child { separator: last.separator, node: left });
@@ -543,7 +543,7 @@ fn shrink<B: TreeBlock>(node: Arc<StreamNode<B>>) -> Option<Arc<StreamNode<B>>> 
     // A clone may have been dropped concurrently, making this the last reference. In that case,
     // keep the children so that they are freed incrementally.
     match Arc::into_inner(node) {
-        Some(StreamNode::Inner(children)) => Some(Arc::new(StreamNode::Inner(children))),
+        Some(SharedNode::Inner(children)) => Some(Arc::new(SharedNode::Inner(children))),
         _ => None,
     }
 }
@@ -554,11 +554,11 @@ impl<B: TreeBlock + Relocate> Relocate for SharedTree<B> {
     }
 }
 
-impl<B: TreeBlock + Relocate> Relocate for StreamNode<B> {
+impl<B: TreeBlock + Relocate> Relocate for SharedNode<B> {
     fn relocate(&mut self, walk: &mut Walk) {
         match self {
-            StreamNode::Block(block) => block.relocate(walk),
-            StreamNode::Inner(children) => children.relocate(walk),
+            SharedNode::Block(block) => block.relocate(walk),
+            SharedNode::Inner(children) => children.relocate(walk),
         }
     }
 }

@@ -1,0 +1,9 @@
+//! Fuzzes JSON texts.
+
+#![no_main]
+
+#[path = "../checks.rs"]
+#[allow(dead_code)]
+mod checks;
+
+libfuzzer_sys::fuzz_target!(|data: &[u8]| checks::documents(data));
