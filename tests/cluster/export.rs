@@ -438,3 +438,31 @@ fn exports_succeed_during_splits_and_merges() {
     }
     changes.join().expect("the splits and merges succeed");
 }
+
+/// The reference servers have no modules, so a second cluster takes their place.
+#[test]
+#[ignore = "starts two clusters: run .ci/run processes"]
+fn documents_and_filters_are_exported_imported_and_compared() {
+    let (first, second, dir) = (Cluster::start(), Cluster::start(), TempDir::new().unwrap());
+    let items = Vec::from_iter((0..3_000).map(|number| number.to_string())).join(" ");
+    let lines = [
+        r#"JSON.SET small $ {"z":1,"a":1.0}"#.into(),
+        format!("JSON.SET large $ [{}0]", r#"{"id":7,"name":"ann"},"#.repeat(100_000)),
+        format!("BF.MADD grown {items}"),
+        "BF.RESERVE wide 0.001 2000000".into(),
+        format!("BF.MADD wide {items}"),
+    ];
+    let mut client = first.connect(1);
+    lines.iter().for_each(|line| assert!(!client.call(line).starts_with('-')));
+    admin_ok(&second, &["import", export(&first, &dir, &[]).to_str().unwrap()]);
+    let url = format!("redis://127.0.0.1:{}", first.ports(1).client);
+    admin_ok(&second, &["compare", &url]);
+    let mut client = second.connect(2);
+    assert_eq!(client.call("JSON.TYPE small $.*"), r#"["integer" "number"]"#);
+    assert!(!client.call(&format!("BF.MEXISTS grown {items}")).contains('0'));
+
+    client.call("JSON.NUMINCRBY large $[500].id 1");
+    client.call("BF.ADD wide another");
+    let (code, out, _) = admin(&second, &["compare", &url]);
+    assert!(code == Some(6) && out.contains("\"large\"") && out.contains("\"wide\""), "{out}");
+}

@@ -192,11 +192,10 @@ impl Target {
         let add = Vec::from_iter(words).join(",");
         let length = kind.info().length_command.unwrap_or("MEMORY USAGE");
         let mut client = self.0.connect(1);
-        if client
-            .call(&format!("{length} {key}"))
-            .parse()
-            .is_ok_and(|held: usize| held > elements / 2)
-        {
+        // These commands wait behind the previous flood, like those of the well-behaved user.
+        client.set_timeout(TIMEOUT * 5);
+        let held = client.call(&format!("{length} {key}"));
+        if held.parse().is_ok_and(|held: usize| held > elements / 2) {
             return;
         }
         let script = format!(

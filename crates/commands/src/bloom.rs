@@ -191,6 +191,7 @@ fn bf_reserve(call: &mut Call<'_>) -> CommandResult {
 }
 
 fn add(call: &mut Call<'_>) -> CommandResult {
+    require_item(call, "bf.add")?;
     add_items(call, 1, Some(FilterOptions::DEFAULT)).map(drop)
 }
 
@@ -272,7 +273,18 @@ fn add_items(
     Ok(results)
 }
 
+/// Fails unless an item follows the key. Without one, the command would write no reply.
+fn require_item(call: &Call<'_>, name: &str) -> CommandResult {
+    if call.args.len() == 2 { Ok(()) } else { Err(wrong_arity_text(name).into()) }
+}
+
 fn exists(call: &mut Call<'_>) -> CommandResult {
+    require_item(call, "bf.exists")?;
+    look_up(call)
+}
+
+/// Writes whether each item may be present.
+fn look_up(call: &mut Call<'_>) -> CommandResult {
     let (args, key) = (call.args, call.key());
     // As in Redis, a key of another type counts as an empty filter.
     let filter = filter(call.tables, key).ok().flatten();
@@ -285,7 +297,7 @@ fn exists(call: &mut Call<'_>) -> CommandResult {
 
 fn mexists(call: &mut Call<'_>) -> CommandResult {
     call.reply.array(call.args.len().saturating_sub(1));
-    exists(call)
+    look_up(call)
 }
 
 fn card(call: &mut Call<'_>) -> CommandResult {

@@ -369,6 +369,27 @@ fn bloom() {
     script("bloom");
 }
 
+/// The payloads are those of Redis 8, without their footers. Equal bits imply equal answers.
+#[test]
+fn modules_have_the_payloads_of_redis() {
+    let filter = b"\x07\x810\x16\xe5\xa2\x89\xbe\xf8\x04\x02\x04\x02\x01\x02\r\x02\x02\x02\x04\x04\xfc\xa9\xf1\xd2MbP?\
+        \x02\n\x04\xcd!O(S\xc1,@\x02@@\x02\x00\x05\x08>U\xa4\x8fX\xf6)#\x02\x04\x00";
+    let document = b"\x07\x81E\xe2R8\xdf\x91,\x03\x05\x02[]\x00";
+    for (line, body) in [
+        ("bf.insert k capacity 4 error 0.001 nonscaling items a b c d", &filter[..]),
+        ("json.set k $ []", document),
+    ] {
+        let mut cluster = Cluster::new(1);
+        cluster.execute(&Vec::from_iter(line.split(' ')));
+        let payload = super::dump::sealed(body.to_vec(), 14);
+        assert_eq!(cluster.execute(&[&b"restore"[..], b"r", b"0", &payload]).0, b"+OK\r\n");
+        for key in ["k", "r"] {
+            let reply = cluster.execute(&["dump", key]).0;
+            assert!(super::reply::read_bulk(&reply).unwrap().0.starts_with(body), "{line}");
+        }
+    }
+}
+
 #[test]
 fn queues() {
     script("queues");

@@ -170,12 +170,12 @@ pub(super) fn mget(call: &mut Call<'_>) -> CommandResult {
     let (path, mut text) = (path_at(call.args, keys)?, Vec::new());
     call.limit_repeats(0..keys)?;
     // All documents share one budget, or else each short key could repeat the work of a long path.
-    let mut bytes = path.text().len();
+    let mut bytes = 0;
     for at in 0..keys {
         let key = call.key_at(at);
         bytes += document(call.tables, key).ok().flatten().map_or(0, |document| document.size);
     }
-    let budget = &mut WorkBudget::of(bytes);
+    let budget = &mut WorkBudget::of(bytes, call.args.bytes().len());
     call.reply.array(keys);
     for at in 0..keys {
         let key = call.key_at(at);

@@ -63,10 +63,6 @@ impl<'a> PathWrite<'a> {
         })
     }
 
-    fn size(&self) -> usize {
-        self.path.text().len() + self.value.size()
-    }
-
     fn plan(
         &self,
         document: Option<DocumentRef<'_>>,
@@ -120,11 +116,11 @@ impl<'a> PathWrite<'a> {
         self,
         call: &mut Call<'_>,
         key: KeyRef<'_>,
-        budget: fn(usize) -> WorkBudget,
+        budget: fn(usize, usize) -> WorkBudget,
     ) -> CommandResult<bool> {
         let document = document(call.tables, key)?;
-        let bytes = document.map_or(0, |document| document.size) + self.size();
-        match self.plan(document, &mut budget(bytes))? {
+        let size = document.map_or(0, |document| document.size);
+        match self.plan(document, &mut budget(size, self.path.text().len() + self.value.size()))? {
             Planned::Nothing => return Ok(false),
             Planned::Edits(edits) => return apply(call, key, edits).map(|_| true),
             Planned::Root => {}
@@ -181,7 +177,7 @@ fn check<'a>(call: &mut Call<'a>, triples: &[usize]) -> CommandResult<Vec<PathWr
     // The triples share one budget, or else a few bytes could repeat the search of a large document.
     let size = stored.and_then(|value| DocumentRef::of(value).ok()).map_or(0, |one| one.size);
     let bytes: usize = arguments(args, triples).iter().map(|arg| arg.len()).sum();
-    let budget = &mut WorkBudget::of(size + bytes);
+    let budget = &mut WorkBudget::of(size, bytes);
     // A later write depends on the earlier ones, so those run on a copy.
     let (mut copy, mut writes) = (None::<ValueBuf>, Vec::new());
     for (number, at) in (1..).zip(triples) {
@@ -226,7 +222,7 @@ pub(super) fn mset(call: &mut Call<'_>) -> CommandResult {
     for (key, writes) in checked {
         writes
             .into_iter()
-            .try_for_each(|write| write.run(call, key, |_| WorkBudget::unlimited()).map(drop))?;
+            .try_for_each(|write| write.run(call, key, |_, _| WorkBudget::unlimited()).map(drop))?;
     }
     call.reply.ok();
     Ok(())

@@ -2,6 +2,9 @@
 
 use crate::tests::Cluster;
 use proptest::prelude::*;
+use quorate_base::ids::PartitionId;
+use quorate_batch::{Batch, OpHead};
+use quorate_store::value::types::json::WorkBudget;
 use std::fmt;
 
 /// A document whose objects keep the order of their members.
@@ -186,7 +189,7 @@ fn a_command_beyond_a_limit_changes_nothing() {
     }
 }
 
-/// Each request is short, and once took seconds.
+/// Each request is short, but would take seconds with a budget for each key or path.
 #[test]
 fn repetition_does_not_multiply_the_work_budget() {
     let cluster = &mut Cluster::new(1);
@@ -214,4 +217,27 @@ fn a_deep_document_can_be_read_whole() {
     let (cluster, text) = (&mut Cluster::new(1), format!("[{}]", vec![deep; 1_500].join(",")));
     send(cluster, &format!("json.set $ {text}"));
     assert_holds(cluster, "$", &Model::Scalar(text));
+}
+
+#[test]
+fn a_transaction_is_charged_the_budget_of_every_command_with_a_filter() {
+    let specs = super::COMMANDS.iter().chain(super::DEBUG);
+    for spec in specs.filter(|spec| spec.data().is_some()) {
+        let subcommand = (spec.name == "memory").then_some("memory");
+        let path = format!("$[?(@)]{}", " ".repeat(1_000));
+        let value = (spec.name != "json.mget").then_some("1");
+        let args = subcommand.into_iter().chain(["key", &path]).chain(value);
+        let mut batch = Batch::new();
+        batch.push(OpHead::without_keys(super::GET, PartitionId(0)), args.map(str::as_bytes));
+        let cost = (spec.scan_cost)(batch.op(0).args, &mut || 5_000);
+        assert!(cost >= WorkBudget::of(5_000, path.len()).steps(), "{}", spec.name);
+    }
+}
+
+#[test]
+fn a_regular_expression_may_search_all_of_a_large_document() {
+    let record = format!(r#"{{"body":"{}"}}"#, "lorem".repeat(200));
+    let cluster = &mut Cluster::new(1);
+    send(cluster, &format!("json.set $ [{}]", vec![record; 6_000].join(",")));
+    assert_eq!(send(cluster, r#"json.get $[?(@.body=~"foo")]"#), "$2\r\n[]\r\n");
 }

@@ -65,14 +65,15 @@ impl fmt::Display for JsonError {
 pub struct WorkBudget(usize);
 
 impl WorkBudget {
-    /// Returns the budget for a document and arguments of `bytes` bytes in total.
-    pub fn of(bytes: usize) -> WorkBudget {
-        WorkBudget(WorkBudget::steps_for(bytes))
+    /// Returns the budget for a document and a command's arguments, whose sizes are in bytes. Any document can
+    /// be searched once, and a small one several times.
+    pub fn of(document: usize, arguments: usize) -> WorkBudget {
+        WorkBudget((1 << 14) + 16 * document.min(1 << 20) + 2 * (document + arguments))
     }
 
-    /// Returns the steps in that budget. Any document can be read once, and a small one several times.
-    pub fn steps_for(bytes: usize) -> usize {
-        (1 << 14) + bytes.min(1 << 20) * 16 + bytes.min(DOCUMENT_BYTES_MAX)
+    /// Returns the steps that are left.
+    pub fn steps(&self) -> usize {
+        self.0
     }
 
     /// Returns a budget for work that another budget has already admitted.

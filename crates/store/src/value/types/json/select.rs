@@ -251,7 +251,7 @@ impl<'a, 'b> Evaluation<'a, 'b> {
             self.regexes.insert(0, (pattern.to_vec(), compiled));
         }
         let Some((regex, bytes)) = &self.regexes[known.unwrap_or(0)].1 else { return Ok(false) };
-        self.budget.spend((text.len() + 1).saturating_mul(bytes / 256))?;
+        self.budget.spend((text.len() + 1).saturating_mul(bytes / REGEX_BYTES[0]))?;
         Ok(regex.is_match(&String::from_utf8_lossy(text)))
     }
 
