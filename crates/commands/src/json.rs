@@ -86,7 +86,7 @@ pub(super) const COMMANDS: &[Spec] = &[
         doc: doc("8.0.0", WHOLE_VALUE, "Returns the values at some paths as JSON text.", "key [INDENT indent] [NEWLINE newline] [SPACE space] [path [path ...]]"),
         scan_cost: |args, bytes| cost_of_paths(args, 1..args.len(), bytes), ..ROW },
     Spec { name: "json.merge", arity: 4, flags: GROWS, run: data(MERGE, set::merge, Split::Single),
-        doc: doc("8.0.0", WHOLE_VALUE, "Merges a value into those at a path, as RFC 7396 defines.", "key path json"), ..ROW },
+        doc: doc("8.0.0", WHOLE_VALUE, "Merges a value into the values at a path, as RFC 7396 defines.", "key path json"), ..ROW },
     Spec { name: "json.mget", arity: -3, flags: READS | RETURNS_VALUES, keys: Keys { first: 1, last: -2, step: 1 }, run: data(MGET, read::mget, Split::PerKey(Merge::Array)),
         doc: doc("8.0.0", WHOLE_VALUE, "Returns the values at one path in several documents.", "key [key ...] path"),
         scan_cost: |args, bytes| cost_of_paths(args, (1..args.len()).rev().take(1), bytes), ..ROW },

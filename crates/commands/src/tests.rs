@@ -369,7 +369,7 @@ fn bloom() {
     script("bloom");
 }
 
-/// The payloads are those of Redis 8, without their footers. Equal bits imply equal answers.
+/// The payloads come from Redis 8, without their footers. Equal bits imply equal answers.
 #[test]
 fn modules_have_the_payloads_of_redis() {
     let filter = b"\x07\x810\x16\xe5\xa2\x89\xbe\xf8\x04\x02\x04\x02\x01\x02\r\x02\x02\x02\x04\x04\xfc\xa9\xf1\xd2MbP?\

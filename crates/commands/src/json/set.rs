@@ -1,7 +1,8 @@
 //! The JSON commands that can create values: `JSON.SET`, `JSON.MERGE` and `JSON.MSET`.
 //!
 //! `JSON.MSET` must change all of its keys or none. It therefore first *checks* each key, and writes only if no
-//! check has failed. Across partitions, those are the two steps of a transaction, so no document is transferred.
+//! check has failed. Across partitions, checking and writing are the two steps of a transaction, so no
+//! document is transferred.
 
 use super::{CHECK_MSET, MSET, apply, document, path_at};
 use crate::call::Call;
@@ -178,7 +179,7 @@ fn check<'a>(call: &mut Call<'a>, triples: &[usize]) -> CommandResult<Vec<PathWr
     let size = stored.and_then(|value| DocumentRef::of(value).ok()).map_or(0, |one| one.size);
     let bytes: usize = arguments(args, triples).iter().map(|arg| arg.len()).sum();
     let budget = &mut WorkBudget::of(size, bytes);
-    // A later write depends on the earlier ones, so those run on a copy.
+    // A later write depends on the earlier ones, which therefore run on a copy.
     let (mut copy, mut writes) = (None::<ValueBuf>, Vec::new());
     for (number, at) in (1..).zip(triples) {
         let current = copy.as_ref().map(ValueBuf::borrow).or(stored);

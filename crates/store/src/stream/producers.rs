@@ -130,8 +130,8 @@ impl Producers {
         all.map(|((producer, id, message), ())| MessageRecord { producer, message, id: *id })
     }
 
-    /// Returns the numbers of producers and of records, without those that have expired. The time
-    /// is linear in the number of expired records that have not been freed yet.
+    /// Returns the number of producers with unexpired records, and the number of such records. The
+    /// time is linear in the number of expired records that have not been freed yet.
     pub fn tracked(&self, now: Millis) -> (usize, usize) {
         let mut expired = BTreeMap::<&[u8], u64>::new();
         for (_, producer, _) in self.expired(now).metered() {

@@ -1,4 +1,4 @@
-//! Scalable Bloom filters (Almeida et al., 2007), with the same bits as those of Redis.
+//! Scalable Bloom filters (Almeida et al., 2007), with the same bits as in Redis.
 //!
 //! A filter is a chain of *layers*, each a plain Bloom filter with a capacity and an error rate. An item is
 //! added to the last layer. When that is full, a larger layer with half its error rate follows, so the rates
@@ -171,7 +171,7 @@ impl BloomFilter {
         (self.flags & FIXED == 0).then_some(self.expansion)
     }
 
-    /// Returns the number of items added, without those that seemed to be present already.
+    /// Returns the number of items added. An item that seemed to be present already does not count.
     pub fn items(&self) -> u64 {
         self.layers.iter().map(|layer| layer.items).sum()
     }

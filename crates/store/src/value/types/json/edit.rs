@@ -296,7 +296,7 @@ fn rewrite(value: &[u8], edits: &[Located<'_>], at: usize, out: &mut Vec<u8>) {
 fn apply(document: &mut Document, id: u32, edits: &[Located<'_>], at: usize) {
     let (own, nested) = split_own(edits, at);
     let has_names = matches!(document.container(id), Some(Container::Object { .. }));
-    // A removal shifts the later elements, so those are edited first.
+    // A removal shifts the later elements, so the last element is edited first.
     for (key, end, group) in by_child(nested, at, has_names).rev().metered() {
         match split_own(group, end).0 {
             Some(EditKind::Remove) => document.replace(id, key, None),

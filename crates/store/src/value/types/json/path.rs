@@ -12,7 +12,7 @@
 //! with one result instead of an array.
 //!
 //! The dialect is older than RFC 9535 and accepts more: `$.a-b`, `$.[0]` and `=~`. The crates for JSONPath
-//! reject those. They also need a tree of Rust values, which a packed document is not.
+//! reject these forms. They also need a tree of Rust values, which a packed document is not.
 
 use super::limits::JsonError;
 use super::packed::PackedJson;
