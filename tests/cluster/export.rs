@@ -442,7 +442,7 @@ fn exports_succeed_during_splits_and_merges() {
 /// The reference servers have no modules, so a second cluster takes their place.
 #[test]
 #[ignore = "starts two clusters: run .ci/run processes"]
-fn documents_and_filters_are_exported_imported_and_compared() {
+fn documents_and_filters_are_exported_and_imported() {
     let (first, second, dir) = (Cluster::start(), Cluster::start(), TempDir::new().unwrap());
     let items = Vec::from_iter((0..3_000).map(|number| number.to_string())).join(" ");
     let lines = [
@@ -455,14 +455,12 @@ fn documents_and_filters_are_exported_imported_and_compared() {
     let mut client = first.connect(1);
     lines.iter().for_each(|line| assert!(!client.call(line).starts_with('-')));
     admin_ok(&second, &["import", export(&first, &dir, &[]).to_str().unwrap()]);
-    let url = format!("redis://127.0.0.1:{}", first.ports(1).client);
-    admin_ok(&second, &["compare", &url]);
-    let mut client = second.connect(2);
-    assert_eq!(client.call("JSON.TYPE small $.*"), r#"["integer" "number"]"#);
-    assert!(!client.call(&format!("BF.MEXISTS grown {items}")).contains('0'));
-
-    client.call("JSON.NUMINCRBY large $[500].id 1");
-    client.call("BF.ADD wide another");
-    let (code, out, _) = admin(&second, &["compare", &url]);
-    assert!(code == Some(6) && out.contains("\"large\"") && out.contains("\"wide\""), "{out}");
+    let mut other = second.connect(2);
+    for key in ["small", "large", "grown", "wide"] {
+        let [own, imported] =
+            [&mut client, &mut other].map(|one| one.query(&["DUMP", key]).unwrap());
+        assert!(own == imported && own != redis::Value::Nil, "{key}");
+    }
+    assert_eq!(other.call("JSON.TYPE small $.*"), r#"["integer" "number"]"#);
+    assert_eq!(other.call(&format!("BF.MEXISTS grown {items}")).matches('1').count(), 3_000);
 }

@@ -763,6 +763,23 @@ mod tests {
     }
 
     #[test]
+    fn documents_are_compared_by_their_dumps_in_any_order_of_members() {
+        let dumped = |text: &str| {
+            let head = b"\x07\x81E\xe2R8\xdf\x91,\x03\x05";
+            let body = [head, &[text.len() as u8][..], text.as_bytes(), &[0]].concat();
+            [Value::Bulk(dump::sealed(body, 14))]
+        };
+        for (ours, is_equal) in [(r#"{"b":2,"a":1}"#, true), (r#"{"a":1.0,"b":2}"#, false)] {
+            let mut check = KeyCheck::new(b"k".to_vec(), RULES);
+            let kind = [Value::Bulk(b"ReJSON-RL".to_vec()), Value::Int(-1)];
+            assert_eq!(check.advance([&kind, &kind], NOW), Ok(true));
+            let outcome = check.advance([&dumped(r#"{"a":1,"b":2}"#), &dumped(ours)], NOW);
+            assert_eq!(outcome == Ok(false), is_equal, "{outcome:?}");
+            assert_eq!(matches!(outcome, Err(Stop::Differs(_))), !is_equal);
+        }
+    }
+
+    #[test]
     fn key_may_expire_between_two_rounds() {
         let lengths = r#"[0], [3, 100]"#;
         assert_eq!(run(RULES, &[r#"["list", 1001], ["list", 1001]"#, lengths]), "equal");
