@@ -42,6 +42,7 @@
 //!   detects the resulting failure.
 //! - [`size`] parses sizes such as `100mb`, `2Gi` and `80%`.
 //! - [`slots`] hashes keys to slots.
+//! - [`work`] counts the steps of commands, so that batches and transactions end in time.
 
 #![forbid(unsafe_code)]
 
@@ -62,3 +63,4 @@ pub mod rules;
 pub mod schema;
 pub mod size;
 pub mod slots;
+pub mod work;

@@ -10,6 +10,7 @@ use crate::refusal::Refusal;
 use crate::{Batch, Op, OpCode, OpHead, Replies};
 use quorate_base::ids::{Millis, TableIndex};
 use quorate_base::rules::{Rule, enabled};
+use quorate_base::work;
 use quorate_store::tables::{Access, Tables};
 use quorate_store::waiters::WaitTarget;
 
@@ -144,6 +145,8 @@ pub trait Costs {
 
     /// Estimates the bytes that the operation processes in addition to its arguments and reply.
     /// `values` returns the total size of the keys' values, and is not called for cheap operations.
+    ///
+    /// An operation that [counts its steps](work) returns more than 0 too.
     fn cost(_: &Op<'_>, _values: &mut dyn FnMut() -> usize) -> usize {
         0
     }
@@ -363,7 +366,8 @@ impl TxnCost {
         let held = &mut || value_bytes::<M>(tables, op);
         let grown = if M::max_growth(op) > 0 { M::growth(op, held) } else { 0 };
         self.add(M::cost(op, held).saturating_add(grown))?;
-        M::run(op, tables, tables.now(), &mut replies.bytes);
+        let ((), spent) = work::measure(|| M::run(op, tables, tables.now(), &mut replies.bytes));
+        self.add(spent)?;
         self.end_reply(replies)
     }
 }

@@ -5,8 +5,8 @@ use super::argv::integer;
 use super::call::{Call, reserve};
 use super::codes::opcodes;
 use super::command::{
-    COPIES_VALUE, DENYOOM, FAST, Flags, PLAIN, READONLY, RETURNS_VALUES, Spec, Split, WRITE, data,
-    doc_of_group,
+    COPIES_VALUE, COUNTED_STEPS, DENYOOM, FAST, Flags, PLAIN, READONLY, RETURNS_VALUES,
+    SCANS_VALUES, Spec, Split, WRITE, data, doc_of_group,
 };
 use super::double;
 use super::error::{CommandError, CommandResult, WRONG_TYPE, refusal_text, wrong_arity_text};
@@ -26,7 +26,7 @@ opcodes! {
 }
 
 /// The defaults of a row. Redis emits no keyspace events for filters.
-const ROW: Spec = Spec { keys: KEY, event: Some(CHANGED), ..PLAIN };
+const ROW: Spec = Spec { keys: KEY, event: Some(CHANGED), scan_cost: COUNTED_STEPS, ..PLAIN };
 const GROWS: Flags = WRITE | DENYOOM | COPIES_VALUE;
 
 const PER_ITEM: &str =
@@ -34,25 +34,25 @@ const PER_ITEM: &str =
 
 #[rustfmt::skip]
 pub(super) const COMMANDS: &[Spec] = &[
-    Spec { name: "bf.add", arity: 3, flags: GROWS, run: data(ADD, add, Split::Single),
+    Spec { name: "bf.add", arity: 3, flags: GROWS | SCANS_VALUES, run: data(ADD, add, Split::Single),
         doc: doc("8.0.0", PER_ITEM, "Adds an item to a Bloom filter.", "key item"), key_specs: &[key::all(key::EXTEND)], ..ROW },
     Spec { name: "bf.card", arity: 2, flags: READONLY | FAST, run: data(CARD, card, Split::Single),
         doc: doc("8.0.0", "O(1)", "Returns the number of items that were added to a Bloom filter.", "key"), ..ROW },
     Spec { name: "bf.debug", arity: 2, flags: READONLY, run: data(DEBUG, debug, Split::Single),
         doc: doc("8.0.0", "O(L), where L is the number of layers", "Describes the layers of a Bloom filter.", "key"), ..ROW },
-    Spec { name: "bf.exists", arity: 3, flags: READONLY, run: data(EXISTS, exists, Split::Single),
+    Spec { name: "bf.exists", arity: 3, flags: READONLY | SCANS_VALUES, run: data(EXISTS, exists, Split::Single),
         doc: doc("8.0.0", PER_ITEM, "Returns whether an item may have been added to a Bloom filter.", "key item"), ..ROW },
     Spec { name: "bf.info", arity: -2, flags: READONLY | FAST, run: data(INFO, info, Split::Single),
         doc: doc("8.0.0", "O(1)", "Describes a Bloom filter.", "key [CAPACITY | SIZE | FILTERS | ITEMS | EXPANSION]"), ..ROW },
-    Spec { name: "bf.insert", arity: -4, flags: GROWS, run: data(INSERT, insert, Split::Single),
+    Spec { name: "bf.insert", arity: -4, flags: GROWS | SCANS_VALUES, run: data(INSERT, insert, Split::Single),
         doc: doc("8.0.0", PER_ITEM, "Adds items to a Bloom filter, which it creates with the given options.",
             "key [CAPACITY capacity] [ERROR error-rate] [EXPANSION expansion] [NOCREATE] [NONSCALING] ITEMS item [item ...]"),
         key_specs: &[key::all(key::EXTEND)], ..ROW },
     Spec { name: "bf.loadchunk", arity: 4, flags: GROWS, run: data(LOADCHUNK, loadchunk, Split::Single),
         doc: doc("8.0.0", "O(N), where N is the size of the chunk", "Restores a part of a Bloom filter from BF.SCANDUMP.", "key iterator chunk"), ..ROW },
-    Spec { name: "bf.madd", arity: -3, flags: GROWS, run: data(MADD, madd, Split::Single),
+    Spec { name: "bf.madd", arity: -3, flags: GROWS | SCANS_VALUES, run: data(MADD, madd, Split::Single),
         doc: doc("8.0.0", PER_ITEM, "Adds items to a Bloom filter.", "key item [item ...]"), key_specs: &[key::all(key::EXTEND)], ..ROW },
-    Spec { name: "bf.mexists", arity: -3, flags: READONLY, run: data(MEXISTS, mexists, Split::Single),
+    Spec { name: "bf.mexists", arity: -3, flags: READONLY | SCANS_VALUES, run: data(MEXISTS, mexists, Split::Single),
         doc: doc("8.0.0", PER_ITEM, "Returns whether each item may have been added to a Bloom filter.", "key item [item ...]"), ..ROW },
     Spec { name: "bf.reserve", arity: -4, flags: GROWS, run: data(RESERVE, bf_reserve, Split::Single),
         doc: doc("8.0.0", "O(1)", "Creates a Bloom filter.", "key error-rate capacity [EXPANSION expansion] [NONSCALING]"),
@@ -65,10 +65,17 @@ pub(super) const COMMANDS: &[Spec] = &[
 pub const FILTER_IS_FULL: &str = "ERR non scaling filter is full";
 
 const NOT_FOUND: CommandError = CommandError::new(&"ERR not found");
+const TOO_MANY_PROBES: CommandError = CommandError::new(
+    &"ERR the filter has too many layers or hashes for so many items: send at most 1000 in one command",
+);
 const BAD_CHUNK: CommandError = CommandError::new(&"ERR received bad data");
 
-/// The most bits that one command may examine, which takes a few seconds at worst.
-const PROBES_MAX: usize = 1 << 26;
+/// The bits that any command may test or set, which takes about a tenth of a second.
+const PROBES_PER_COMMAND: usize = 1 << 22;
+
+/// The further bits for each of its items. An item needs about 3 for each layer and 10 more, so a filter of up to
+/// 80 layers takes any number of items. With Redis's defaults, the largest filter has 20 layers.
+const PROBES_PER_ITEM: usize = 256;
 
 /// The largest chunk of `BF.SCANDUMP`, in bytes.
 const CHUNK_BYTES_MAX: usize = 16 << 20;
@@ -145,13 +152,27 @@ fn edit<R>(
     })?)
 }
 
-/// Fails if looking up this many items could take too long, while `added` of them make the filter grow.
-fn limit_probes(filter: &BloomFilter, items: usize, added: usize) -> CommandResult {
-    let most = PROBES_MAX / filter.probes(added).max(1);
-    if items > most {
-        Err(format!("ERR this filter takes at most {most} items in one command").into())
-    } else {
-        Ok(())
+/// The bits that one command has tested or set. The count depends only on the filter and the items, so all replicas
+/// stop at the same item.
+struct Probes {
+    made: usize,
+    items: usize,
+}
+
+impl Probes {
+    fn for_items(items: usize) -> Probes {
+        Probes { made: 0, items }
+    }
+
+    /// Runs a lookup or an insertion, which adds its probes to the count that it receives.
+    fn run<T>(&mut self, probe: impl FnOnce(&mut usize) -> T) -> CommandResult<T> {
+        let before = self.made;
+        let result = probe(&mut self.made);
+        quorate_base::work::spend(self.made - before);
+        if self.made > PROBES_PER_COMMAND + PROBES_PER_ITEM * self.items {
+            return Err(TOO_MANY_PROBES);
+        }
+        Ok(result)
     }
 }
 
@@ -244,31 +265,47 @@ fn add_items(
     options: Option<FilterOptions>,
 ) -> CommandResult<usize> {
     let (args, key, items) = (call.args, call.key(), call.args.len().saturating_sub(first));
-    match filter(call.tables, key)? {
-        Some(filter) => limit_probes(filter, items, items)?,
-        None => {
-            let filter = options.ok_or(NOT_FOUND)?.create()?;
-            limit_probes(&filter, items, items)?;
-            store(call, filter);
-        }
-    }
     let (mut hashes, mut results) = (args.iter().skip(first).map(ItemHash::of).peekable(), 0);
+    let (stored, mut probes) = (filter(call.tables, key)?, Probes::for_items(items));
     // Items that are present need no edit, which would be logged.
-    let stored = filter(call.tables, key)?.ok_or(NOT_FOUND)?;
-    while hashes.next_if(|hash| stored.contains(*hash)).is_some() {
+    while let Some((stored, hash)) = stored.zip(hashes.peek().copied())
+        && probes.run(|made| stored.contains(hash, made))?
+    {
         call.reply.boolean(false);
+        hashes.next();
         results += 1;
     }
-    if hashes.peek().is_some() {
-        edit(call.tables, key, |filter| {
-            for hash in hashes.take_while(|_| quorate_base::meter::has_room()) {
-                results += 1;
-                match filter.insert(hash) {
-                    Ok(is_new) => call.reply.boolean(is_new),
-                    Err(error) => return call.reply.error(&CommandError::from(error)),
+    let created = match stored {
+        Some(_) if hashes.peek().is_none() => return Ok(results),
+        Some(_) => None,
+        None => Some(options.ok_or(NOT_FOUND)?.create()?),
+    };
+    let insert_rest = |filter: &mut BloomFilter| {
+        for hash in hashes.take_while(|_| quorate_base::meter::has_room()) {
+            results += 1;
+            match probes.run(|made| filter.insert(hash, made))? {
+                Ok(is_new) => call.reply.boolean(is_new),
+                Err(error) => {
+                    call.reply.error(&CommandError::from(error));
+                    break;
                 }
             }
-        })?;
+        }
+        CommandResult::Ok(())
+    };
+    match (created, stored) {
+        // One item cannot exceed the limit on probes.
+        (None, _) if items == 1 => edit(call.tables, key, insert_rest)??,
+        // Several items go into a copy, which shares the unchanged blocks. A failed command then changes nothing.
+        (None, stored) => {
+            let mut copy = stored.cloned().unwrap_or_default();
+            insert_rest(&mut copy)?;
+            edit(call.tables, key, |filter| *filter = copy)?;
+        }
+        (Some(mut filter), _) => {
+            insert_rest(&mut filter)?;
+            store(call, filter);
+        }
     }
     Ok(results)
 }
@@ -288,9 +325,10 @@ fn look_up(call: &mut Call<'_>) -> CommandResult {
     let (args, key) = (call.args, call.key());
     // As in Redis, a key of another type counts as an empty filter.
     let filter = filter(call.tables, key).ok().flatten();
-    filter.map_or(Ok(()), |filter| limit_probes(filter, args.len().saturating_sub(1), 0))?;
-    for item in args.iter().skip(1) {
-        call.reply.boolean(filter.is_some_and(|filter| filter.contains(ItemHash::of(item))));
+    let mut probes = Probes::for_items(args.len().saturating_sub(1));
+    for hash in args.iter().skip(1).map(ItemHash::of) {
+        let is_found = probes.run(|made| filter.is_some_and(|one| one.contains(hash, made)))?;
+        call.reply.boolean(is_found);
     }
     Ok(())
 }

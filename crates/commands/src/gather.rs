@@ -82,15 +82,16 @@ impl Gather {
             let args: ArgvBuf = [spec.name.as_bytes()].into_iter().chain(op.args.iter()).collect();
             let place = self.place(op.head.table, op.head.resp3);
             let (grown, logged) = (workspace.growth(), workspace.effects().bytes());
-            workspace
-                .execute(spec, args.argv(), &place, keys, &mut replies.bytes)
-                .map_err(|_| Refusal::Exhausted)?;
+            let (result, spent) = quorate_base::work::measure(|| {
+                workspace.execute(spec, args.argv(), &place, keys, &mut replies.bytes)
+            });
+            result.map_err(|_| Refusal::Exhausted)?;
             // A flush or a swap logs the states of the earlier keys, and the next one may log them again.
             let states =
                 (workspace.effects().bytes() - logged).saturating_sub(op.args.bytes().len());
             let work =
                 workspace.cost(&op).max(workspace.growth().since(&grown).total()).max(states);
-            cost.add(work)
+            cost.add(work.max(spent))
                 .and_then(|()| cost.end_reply(&mut replies))
                 .or(Err(Refusal::CostLimit))?;
         }

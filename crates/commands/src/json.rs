@@ -18,8 +18,9 @@ mod tests;
 use super::call::Call;
 use super::codes::opcodes;
 use super::command::{
-    COPIES_VALUE, DENYOOM, Flags, LOADING, Merge, PLAIN, READONLY, RETURNS_VALUES, Run,
-    SCANS_VALUES, STALE, Spec, Split, WRITE, data, data_with_keys, doc_of_group, help, in_steps,
+    COPIES_VALUE, COUNTED_STEPS, DENYOOM, Flags, LOADING, Merge, PLAIN, READONLY, RETURNS_VALUES,
+    Run, SCANS_VALUES, STALE, Spec, Split, WRITE, data, data_with_keys, doc_of_group, help,
+    in_steps,
 };
 use super::error::{CommandError, CommandResult, refusal_text};
 use super::key_spec::{self as key, KEY, Keys, NO_KEYS};
@@ -48,8 +49,7 @@ const EDITS: Flags = WRITE | SCANS_VALUES | COPIES_VALUE;
 const GROWS: Flags = EDITS | DENYOOM;
 
 /// The defaults of a row.
-const ROW: Spec =
-    Spec { keys: KEY, scan_cost: |args, bytes| cost_of_paths(args, 1..2, bytes), ..PLAIN };
+const ROW: Spec = Spec { keys: KEY, scan_cost: COUNTED_STEPS, ..PLAIN };
 
 const ONE_VALUE: &str = "O(1) for each match; O(N) for a path that searches N values";
 const WHOLE_VALUE: &str =
@@ -61,7 +61,7 @@ pub(super) const COMMANDS: &[Spec] = &[
         doc: doc("8.0.0", ONE_VALUE, "Appends values to the arrays at a path.", "key path json [json ...]"), ..ROW },
     Spec { name: "json.arrindex", arity: -4, flags: READS, run: data(ARRINDEX, read::arrindex, Split::Single),
         doc: doc("8.0.0", WHOLE_VALUE, "Returns the index of a value in the arrays at a path.", "key path json [start [stop]]"),
-        scan_cost: |args, bytes| cost_of_paths(args, 1..2, bytes).max(bytes()), ..ROW },
+        scan_cost: PLAIN.scan_cost, ..ROW },
     Spec { name: "json.arrinsert", arity: -5, flags: GROWS, run: data(ARRINSERT, change::arrinsert, Split::Single),
         doc: doc("8.0.0", ONE_VALUE, "Inserts values into the arrays at a path.", "key path index json [json ...]"), ..ROW },
     Spec { name: "json.arrlen", arity: -2, flags: READS, run: data(ARRLEN, read::arrlen, Split::Single),
@@ -83,16 +83,13 @@ pub(super) const COMMANDS: &[Spec] = &[
         doc: doc("8.0.0", WHOLE_VALUE, "Removes the values at a path, like JSON.DEL.", "key [path]"),
         key_specs: &[key::all(key::CUT)], event: Some(event("json.del")), proof: ChangeProof::NonZero, ..ROW },
     Spec { name: "json.get", arity: -2, flags: READS | RETURNS_VALUES, run: data(GET, read::get, Split::Single),
-        doc: doc("8.0.0", WHOLE_VALUE, "Returns the values at some paths as JSON text.", "key [INDENT indent] [NEWLINE newline] [SPACE space] [path [path ...]]"),
-        scan_cost: |args, bytes| cost_of_paths(args, 1..args.len(), bytes), ..ROW },
+        doc: doc("8.0.0", WHOLE_VALUE, "Returns the values at some paths as JSON text.", "key [INDENT indent] [NEWLINE newline] [SPACE space] [path [path ...]]"), ..ROW },
     Spec { name: "json.merge", arity: 4, flags: GROWS, run: data(MERGE, set::merge, Split::Single),
         doc: doc("8.0.0", WHOLE_VALUE, "Merges a value into the values at a path, as RFC 7396 defines.", "key path json"), ..ROW },
     Spec { name: "json.mget", arity: -3, flags: READS | RETURNS_VALUES, keys: Keys { first: 1, last: -2, step: 1 }, run: data(MGET, read::mget, Split::PerKey(Merge::Array)),
-        doc: doc("8.0.0", WHOLE_VALUE, "Returns the values at one path in several documents.", "key [key ...] path"),
-        scan_cost: |args, bytes| cost_of_paths(args, (1..args.len()).rev().take(1), bytes), ..ROW },
+        doc: doc("8.0.0", WHOLE_VALUE, "Returns the values at one path in several documents.", "key [key ...] path"), ..ROW },
     Spec { name: "json.mset", arity: -4, flags: GROWS, keys: Keys { first: 1, last: -1, step: 3 }, run: in_steps(data(MSET, set::mset, Split::Gather), &set::MSET_STEPS),
-        doc: doc("8.0.0", WHOLE_VALUE, "Sets values in several documents atomically.", "key path json [key path json ...]"),
-        scan_cost: |args, bytes| cost_of_paths(args, (1..args.len()).step_by(3), bytes), ..ROW },
+        doc: doc("8.0.0", WHOLE_VALUE, "Sets values in several documents atomically.", "key path json [key path json ...]"), ..ROW },
     Spec { name: "json.numincrby", arity: 4, flags: GROWS, run: data(NUMINCRBY, change::numincrby, Split::Single),
         doc: doc("8.0.0", ONE_VALUE, "Adds a number to the numbers at a path.", "key path increment"),
         key_specs: &[key::all(key::CHANGE)], ..ROW },
@@ -128,14 +125,13 @@ const DEBUG: &[Spec] = &[
         doc: doc("8.0.0", "O(1)", "Lists the subcommands.", ""), ..PLAIN },
     Spec { name: "memory", arity: -3, flags: READS, keys: Keys { first: 2, last: 2, step: 1 }, run: data(MEMORY, read::memory, Split::Single),
         doc: doc("8.0.0", WHOLE_VALUE, "Returns the sizes in bytes of the values at a path.", "key [path]"),
-        tips: super::properties::VARYING, scan_cost: |args, bytes| cost_of_paths(args, 2..3, bytes).max(bytes()), ..PLAIN },
+        tips: super::properties::VARYING, ..PLAIN },
 ];
 
 #[rustfmt::skip]
 pub(super) const OPERATIONS: &[Spec] = &[
     Spec { name: "(check json.mset)", arity: -4, flags: READS, run: data_with_keys(CHECK_MSET, set::check_mset, Split::Single, |table, args, visit| visit(table, args.get(0))),
-        doc: doc("8.0.0", WHOLE_VALUE, "Returns the error of a JSON.MSET on one key, without running it.", ""),
-        scan_cost: |args, bytes| cost_of_paths(args, (1..args.len()).step_by(3), bytes), ..ROW },
+        doc: doc("8.0.0", WHOLE_VALUE, "Returns the error of a JSON.MSET on one key, without running it.", ""), ..ROW },
 ];
 
 const WRONG_TYPE: CommandError = CommandError::new(&"Existing key has wrong Redis type");
@@ -148,30 +144,6 @@ impl From<JsonError> for CommandError {
             JsonError::Exhausted => refusal_text(&Refusal::Exhausted).into(),
             error => error.to_string().into(),
         }
-    }
-}
-
-/// Returns the cost in a transaction of a command whose paths are the arguments at `paths`.
-///
-/// | A path has | It visits | Cost |
-/// | --- | --- | --- |
-/// | Only names and indexes | One value at each level | 0 |
-/// | `*` or a slice | Each value at most once | The document's size |
-/// | `..`, a filter or a union | Some values many times | The whole work budget |
-fn cost_of_paths(
-    args: Args<'_>,
-    paths: impl Iterator<Item = usize> + Clone,
-    bytes: &mut dyn FnMut() -> usize,
-) -> usize {
-    let has = |marks: &[&[u8]]| {
-        let contains = |path: &[u8], mark: &[u8]| path.windows(mark.len()).any(|part| part == mark);
-        paths.clone().filter(|at| marks.iter().any(|mark| contains(args.get(*at), mark))).count()
-    };
-    match has(&[b"*", b":"]) {
-        _ if has(&[b"..", b"?", b","]) > 0 => WorkBudget::of(bytes(), args.bytes().len()).steps(),
-        0 => 0,
-        1 => bytes(),
-        _ => WorkBudget::of(bytes(), args.bytes().len()).steps(),
     }
 }
 

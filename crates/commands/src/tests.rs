@@ -390,6 +390,71 @@ fn modules_have_the_payloads_of_redis() {
     }
 }
 
+/// Runs a command with the items `0..count` after its arguments, and returns the reply.
+fn with_items(cluster: &mut Cluster, line: &str, count: usize) -> String {
+    let items = (0..count).map(|number| number.to_string());
+    let argv = Vec::from_iter(line.split(' ').map(String::from).chain(items));
+    String::from_utf8(cluster.execute(&argv).0).unwrap()
+}
+
+#[test]
+fn bloom_command_with_too_many_probes_changes_nothing() {
+    let cluster = &mut Cluster::new(1);
+    let is_rejected = |reply: String| reply.starts_with("-ERR the filter has too many layers");
+    // Each item sets 998 bits.
+    assert!(is_rejected(with_items(
+        cluster,
+        "bf.insert new capacity 9000 error 1e-300 items",
+        6_000
+    )));
+    assert_eq!(cluster.execute(&["exists", "new"]).0, b":0\r\n");
+    with_items(cluster, "bf.reserve k 1e-300 9000", 0);
+    assert!(is_rejected(with_items(cluster, "bf.madd k", 6_000)));
+    assert_eq!(cluster.execute(&["bf.card", "k"]).0, b":0\r\n");
+    for count in [3_000, 6_000] {
+        assert!(with_items(cluster, "bf.madd k", count / 2).starts_with('*'));
+    }
+    assert!(with_items(cluster, "bf.mexists k", 3_000).starts_with("*3000"));
+    let repeated = [vec!["bf.mexists", "k"], vec!["7"; 6_000]].concat();
+    assert!(is_rejected(String::from_utf8(cluster.execute(&repeated).0).unwrap()));
+}
+
+#[test]
+fn bloom_filter_with_a_hundred_layers_takes_a_large_command() {
+    let cluster = &mut Cluster::new(1);
+    let reply = with_items(cluster, "bf.insert k capacity 300 expansion 1 items", 31_000);
+    assert!(reply.starts_with("*31000") && !reply.contains('-'), "{reply:.80}");
+    assert!(with_items(cluster, "bf.mexists k", 20_000).starts_with("*20000"));
+}
+
+/// The commands are short, so only their steps can make a transaction reach its limit.
+#[test]
+fn transaction_is_charged_the_steps_that_its_commands_take() {
+    let cluster = &mut Cluster::new(1);
+    cluster.execute(&["json.set", "doc", "$", &format!("[{}0]", "[1,2,3],".repeat(3_000))]);
+    with_items(cluster, "bf.insert filter capacity 10 error 1e-300 items", 1);
+    for (line, steps) in [
+        ("json.get doc $[7][0]", 0..100),
+        ("json.type doc $..nothing", 12_000..100_000),
+        ("bf.exists filter 0", 990..1_100),
+    ] {
+        let (name, args) = line.split_once(' ').unwrap();
+        let code = spec::lookup(name.as_bytes()).unwrap().data().unwrap().code;
+        let hash = cluster.hasher.hash(args.split(' ').next().unwrap().as_bytes());
+        let head = OpHead { hash, ..OpHead::without_keys(code, PartitionId(0)) };
+        let (mut batch, mut cost) = (Batch::new(), quorate_batch::machine::TxnCost::default());
+        batch.push(
+            OpHead { table: cluster.client.table, ..head },
+            args.split(' ').map(str::as_bytes),
+        );
+        cluster.partitions[0].begin(cluster.now, Access::Read);
+        cost.run::<Redis>(&batch.op(0), &mut cluster.partitions[0], &mut Replies::default())
+            .unwrap();
+        assert!(steps.contains(&(cost.total() / 8)), "{line} costs {}", cost.total());
+        assert!(Redis::cost(&batch.op(0), &mut || 0) > 0, "a batch must count the steps of {line}");
+    }
+}
+
 #[test]
 fn queues() {
     script("queues");

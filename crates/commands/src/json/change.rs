@@ -222,6 +222,7 @@ pub(super) fn strappend(call: &mut Call<'_>) -> CommandResult {
     let changed = change(call, &path, |mut target| {
         let JsonNode::String(old) = target.value else { return Ok(None) };
         let len = old.len() + suffix.len();
+        quorate_base::work::spend(len / 32);
         target.edit(JsonEdit::replace(PackedJson::string(&[old, suffix])?)).map(|()| Some(len))
     })?;
     changed.reply(

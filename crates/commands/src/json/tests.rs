@@ -2,9 +2,6 @@
 
 use crate::tests::Cluster;
 use proptest::prelude::*;
-use quorate_base::ids::PartitionId;
-use quorate_batch::{Batch, OpHead};
-use quorate_store::value::types::json::WorkBudget;
 use std::fmt;
 
 /// A document whose objects keep the order of their members.
@@ -217,21 +214,6 @@ fn a_deep_document_can_be_read_whole() {
     let (cluster, text) = (&mut Cluster::new(1), format!("[{}]", vec![deep; 1_500].join(",")));
     send(cluster, &format!("json.set $ {text}"));
     assert_holds(cluster, "$", &Model::Scalar(text));
-}
-
-#[test]
-fn a_transaction_is_charged_the_budget_of_every_command_with_a_filter() {
-    let specs = super::COMMANDS.iter().chain(super::DEBUG);
-    for spec in specs.filter(|spec| spec.data().is_some()) {
-        let subcommand = (spec.name == "memory").then_some("memory");
-        let path = format!("$[?(@)]{}", " ".repeat(1_000));
-        let value = (spec.name != "json.mget").then_some("1");
-        let args = subcommand.into_iter().chain(["key", &path]).chain(value);
-        let mut batch = Batch::new();
-        batch.push(OpHead::without_keys(super::GET, PartitionId(0)), args.map(str::as_bytes));
-        let cost = (spec.scan_cost)(batch.op(0).args, &mut || 5_000);
-        assert!(cost >= WorkBudget::of(5_000, path.len()).steps(), "{}", spec.name);
-    }
 }
 
 #[test]

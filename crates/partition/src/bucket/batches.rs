@@ -166,7 +166,10 @@ impl<M: StateMachine> Bucket<M> {
                 if let more @ 1.. =
                     M::cost(op, &mut || value_bytes::<M>(partition.replica().tables(), op))
                 {
-                    run.cost = run.cost.saturating_add(more);
+                    // The steps are those of earlier operations. Taking them here keeps the count
+                    // off the path of cheap operations, and stops a batch one operation later.
+                    let spent = quorate_base::work::take_cost();
+                    run.cost = run.cost.saturating_add(more).saturating_add(spent);
                 }
                 let took = if run.is_checked
                     && M::grows(op.head.code)

@@ -181,23 +181,11 @@ impl BloomFilter {
         self.size
     }
 
-    /// Returns an estimate of the most bits that the lookup of one item examines, after `more` items have been added.
-    pub fn probes(&self, more: usize) -> usize {
-        let present: usize = self.layers.iter().map(|layer| layer.hashes as usize).sum();
-        let Some((last, expansion)) = self.layers.last().zip(self.expansion()) else {
-            return present;
-        };
-        let layers = (more as u64).div_ceil(last.capacity.max(1)) as usize;
-        let layers =
-            if expansion > 1 { layers.bit_width() as usize } else { layers.min(LAYERS_MAX) };
-        // Each layer has one hash more than the one before. At most half of a new layer's bits are set, so a
-        // lookup that fails there examines two on average.
-        present + 4 * layers + layers.min(1) * (last.hashes as usize + layers)
-    }
-
-    /// Returns whether the item may have been added. `false` is certain.
-    pub fn contains(&self, hash: ItemHash) -> bool {
-        let is_set = |(block, at, mask): (u32, usize, u8)| {
+    /// Returns whether the item may have been added. `false` is certain. Adds the number of bits that it
+    /// tests to `probes`.
+    pub fn contains(&self, hash: ItemHash, probes: &mut usize) -> bool {
+        let mut is_set = |(block, at, mask): (u32, usize, u8)| {
+            *probes += 1;
             self.blocks
                 .get(&block)
                 .and_then(|block| block.get(at))
@@ -206,16 +194,17 @@ impl BloomFilter {
         let mut start = self.size;
         self.layers.iter().rev().any(|layer| {
             start -= layer.bytes;
-            layer.bits_of(hash, start).all(is_set)
+            layer.bits_of(hash, start).all(&mut is_set)
         })
     }
 
-    /// Adds an item. Returns `false` if it seems to be present already.
+    /// Adds an item. Returns `false` if it seems to be present already. Adds the number of bits that it tests
+    /// or sets to `probes`.
     ///
     /// # Errors
     /// Fails, without a change, if the last layer is full and no other can follow.
-    pub fn insert(&mut self, hash: ItemHash) -> Result<bool, FilterFull> {
-        if self.contains(hash) {
+    pub fn insert(&mut self, hash: ItemHash, probes: &mut usize) -> Result<bool, FilterFull> {
+        if self.contains(hash, probes) {
             return Ok(false);
         }
         let last = *self.layers.last().ok_or(FilterFull::Fixed)?;
@@ -226,6 +215,7 @@ impl BloomFilter {
         }
         let Some(layer) = self.layers.last_mut() else { unreachable!("the filter has a layer") };
         layer.items += 1;
+        *probes += layer.hashes as usize;
         for (block, at, mask) in layer.bits_of(hash, self.size - layer.bytes) {
             self.edit_block(block, |bytes| bytes[at] |= mask);
         }

@@ -1,6 +1,6 @@
 //! The limits on a document and on the work of a command, and the errors for exceeding them.
 
-use quorate_base::meter;
+use quorate_base::{meter, work};
 use std::fmt;
 
 /// The most arrays and objects that may be nested in each other. The parser has the same limit, so the text of
@@ -71,23 +71,19 @@ impl WorkBudget {
         WorkBudget((1 << 14) + 16 * document.min(1 << 20) + 2 * (document + arguments))
     }
 
-    /// Returns the steps that are left.
-    pub fn steps(&self) -> usize {
-        self.0
-    }
-
     /// Returns a budget for work that another budget has already admitted.
     pub fn unlimited() -> WorkBudget {
         WorkBudget(usize::MAX)
     }
 
-    /// Deducts steps.
+    /// Deducts steps, and reports them as [`work`].
     ///
     /// # Errors
     /// Fails if the budget is used up.
     #[inline]
     pub fn spend(&mut self, steps: usize) -> Result<(), JsonError> {
         self.0 = self.0.checked_sub(steps).ok_or(JsonError::TooMuchWork)?;
+        work::spend(steps);
         Ok(())
     }
 
