@@ -120,7 +120,8 @@ fn cost_limit_error() -> String {
     format!(
         "-EXECABORT Transaction discarded because of: ERR the transaction is too large: it \
          processes or returns more than {} bytes of values, or gathers more than {} elements on \
-         one node: nothing was executed",
+         one node, or its JSON paths and Bloom filters need too many steps: nothing was executed, so \
+         split it",
         128 << 20,
         1 << 24
     )

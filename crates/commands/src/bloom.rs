@@ -70,12 +70,19 @@ const TOO_MANY_PROBES: CommandError = CommandError::new(
 );
 const BAD_CHUNK: CommandError = CommandError::new(&"ERR received bad data");
 
-/// The bits that any command may test or set, which takes about a tenth of a second.
+/// The bits that any command may test or set. That takes up to a second.
 const PROBES_PER_COMMAND: usize = 1 << 22;
 
-/// The further bits for each of its items. An item needs about 3 for each layer and 10 more, so a filter of up to
-/// 80 layers takes any number of items. With Redis's defaults, the largest filter has 20 layers.
+/// The further bits for each of its items. At an error rate of 0.01, an item needs about 3 for each layer and 10 more,
+/// so a filter of up to 80 layers takes any number of items. With Redis's defaults, the largest filter has 20 layers.
 const PROBES_PER_ITEM: usize = 256;
+
+/// The bits of one item that count as no [work](quorate_base::work). Such work is proportional to the size of the
+/// request, like that of `SADD`, so a bulk load in one `MULTI` need not be limited.
+const FREE_PROBES: usize = 64;
+
+/// The steps of any further bit, whose block may have to be fetched from memory and copied.
+const STEPS_PER_PROBE: usize = 16;
 
 /// The largest chunk of `BF.SCANDUMP`, in bytes.
 const CHUNK_BYTES_MAX: usize = 16 << 20;
@@ -164,12 +171,27 @@ impl Probes {
         Probes { made: 0, items }
     }
 
+    fn limit(&self) -> usize {
+        PROBES_PER_COMMAND + PROBES_PER_ITEM * self.items
+    }
+
+    /// Returns whether adding the items cannot exceed the limit, whatever the filter's bits are.
+    fn suffice_for(&self, filter: &BloomFilter) -> bool {
+        let hashes: usize = filter.layers().iter().map(|layer| layer.hashes as usize).sum();
+        // At worst each item adds a layer, with one hash more than the layer before.
+        let new_layers = if filter.has_room_for(self.items) { 0 } else { self.items };
+        let per_item = (hashes + new_layers).saturating_mul(2 + new_layers);
+        self.made.saturating_add(per_item.saturating_mul(self.items)) <= self.limit()
+    }
+
     /// Runs a lookup or an insertion, which adds its probes to the count that it receives.
     fn run<T>(&mut self, probe: impl FnOnce(&mut usize) -> T) -> CommandResult<T> {
         let before = self.made;
         let result = probe(&mut self.made);
-        quorate_base::work::spend(self.made - before);
-        if self.made > PROBES_PER_COMMAND + PROBES_PER_ITEM * self.items {
+        quorate_base::work::spend(
+            STEPS_PER_PROBE * (self.made - before).saturating_sub(FREE_PROBES),
+        );
+        if self.made > self.limit() {
             return Err(TOO_MANY_PROBES);
         }
         Ok(result)
@@ -280,6 +302,7 @@ fn add_items(
         Some(_) => None,
         None => Some(options.ok_or(NOT_FOUND)?.create()?),
     };
+    let cannot_fail = stored.is_some_and(|filter| probes.suffice_for(filter));
     let insert_rest = |filter: &mut BloomFilter| {
         for hash in hashes.take_while(|_| quorate_base::meter::has_room()) {
             results += 1;
@@ -294,9 +317,8 @@ fn add_items(
         CommandResult::Ok(())
     };
     match (created, stored) {
-        // One item cannot exceed the limit on probes.
-        (None, _) if items == 1 => edit(call.tables, key, insert_rest)??,
-        // Several items go into a copy, which shares the unchanged blocks. A failed command then changes nothing.
+        (None, _) if cannot_fail => edit(call.tables, key, insert_rest)??,
+        // The copy shares the unchanged blocks. A failed command then changes nothing.
         (None, stored) => {
             let mut copy = stored.cloned().unwrap_or_default();
             insert_rest(&mut copy)?;

@@ -87,7 +87,7 @@ pub struct Spec {
 }
 
 type RequestKeysFn = fn(Argv<'_>) -> Vec<&[u8]>;
-type ScanCostFn = fn(Args<'_>, &mut dyn FnMut() -> usize) -> usize;
+pub(crate) type ScanCostFn = fn(Args<'_>, &mut dyn FnMut() -> usize) -> usize;
 
 /// The `scan_cost` of a command that [counts its steps](quorate_base::work) instead of estimating them.
 pub(crate) const COUNTED_STEPS: ScanCostFn = |args, _| args.bytes().len();

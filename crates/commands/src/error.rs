@@ -158,8 +158,8 @@ Refusal::Loading => "LOADING the standby is loading from the archive".into(),
         ),
         Refusal::CostLimit => format!(
             "ERR the transaction is too large: it processes or returns more than {TXN_COST_MAX} bytes of \
-             values, or gathers more than {TXN_ELEMENTS_MAX} elements on one node: nothing was \
-             executed"
+             values, or gathers more than {TXN_ELEMENTS_MAX} elements on one node, or its JSON paths and Bloom \
+             filters need too many steps: nothing was executed, so split it"
         ),
         Refusal::TooLong => "ERR the request or its reply is too large: request less data (the \
              limit is 128 MiB for a command that can repeat values, such as MGET, and otherwise \

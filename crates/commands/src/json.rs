@@ -19,8 +19,8 @@ use super::call::Call;
 use super::codes::opcodes;
 use super::command::{
     COPIES_VALUE, COUNTED_STEPS, DENYOOM, Flags, LOADING, Merge, PLAIN, READONLY, RETURNS_VALUES,
-    Run, SCANS_VALUES, STALE, Spec, Split, WRITE, data, data_with_keys, doc_of_group, help,
-    in_steps,
+    Run, SCANS_VALUES, STALE, ScanCostFn, Spec, Split, WRITE, data, data_with_keys, doc_of_group,
+    help, in_steps,
 };
 use super::error::{CommandError, CommandResult, refusal_text};
 use super::key_spec::{self as key, KEY, Keys, NO_KEYS};
@@ -51,6 +51,9 @@ const GROWS: Flags = EDITS | DENYOOM;
 /// The defaults of a row.
 const ROW: Spec = Spec { keys: KEY, scan_cost: COUNTED_STEPS, ..PLAIN };
 
+/// The cost of a command that may read whole values besides the steps of its path.
+const WHOLE_DOCUMENT: ScanCostFn = |args, bytes| args.bytes().len() + bytes();
+
 const ONE_VALUE: &str = "O(1) for each match; O(N) for a path that searches N values";
 const WHOLE_VALUE: &str =
     "O(N), where N is the size of the matched values, or of the values that the path searches";
@@ -61,7 +64,7 @@ pub(super) const COMMANDS: &[Spec] = &[
         doc: doc("8.0.0", ONE_VALUE, "Appends values to the arrays at a path.", "key path json [json ...]"), ..ROW },
     Spec { name: "json.arrindex", arity: -4, flags: READS, run: data(ARRINDEX, read::arrindex, Split::Single),
         doc: doc("8.0.0", WHOLE_VALUE, "Returns the index of a value in the arrays at a path.", "key path json [start [stop]]"),
-        scan_cost: PLAIN.scan_cost, ..ROW },
+        scan_cost: WHOLE_DOCUMENT, ..ROW },
     Spec { name: "json.arrinsert", arity: -5, flags: GROWS, run: data(ARRINSERT, change::arrinsert, Split::Single),
         doc: doc("8.0.0", ONE_VALUE, "Inserts values into the arrays at a path.", "key path index json [json ...]"), ..ROW },
     Spec { name: "json.arrlen", arity: -2, flags: READS, run: data(ARRLEN, read::arrlen, Split::Single),
@@ -125,7 +128,7 @@ const DEBUG: &[Spec] = &[
         doc: doc("8.0.0", "O(1)", "Lists the subcommands.", ""), ..PLAIN },
     Spec { name: "memory", arity: -3, flags: READS, keys: Keys { first: 2, last: 2, step: 1 }, run: data(MEMORY, read::memory, Split::Single),
         doc: doc("8.0.0", WHOLE_VALUE, "Returns the sizes in bytes of the values at a path.", "key [path]"),
-        tips: super::properties::VARYING, ..PLAIN },
+        tips: super::properties::VARYING, scan_cost: WHOLE_DOCUMENT, ..PLAIN },
 ];
 
 #[rustfmt::skip]

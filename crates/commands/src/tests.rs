@@ -433,10 +433,16 @@ fn transaction_is_charged_the_steps_that_its_commands_take() {
     let cluster = &mut Cluster::new(1);
     cluster.execute(&["json.set", "doc", "$", &format!("[{}0]", "[1,2,3],".repeat(3_000))]);
     with_items(cluster, "bf.insert filter capacity 10 error 1e-300 items", 1);
+    with_items(cluster, "bf.madd usual", 1_000);
+    let record = format!(r#"{{"x":1,"s":"{}"}}"#, "a".repeat(4_000));
+    cluster.execute(&["json.set", "wide", "$", &format!("[{}]", vec![record; 50].join(","))]);
     for (line, steps) in [
-        ("json.get doc $[7][0]", 0..100),
+        ("json.get doc $[7][0]", 0..300),
         ("json.type doc $..nothing", 12_000..100_000),
-        ("bf.exists filter 0", 990..1_100),
+        ("json.numincrby wide [*].x 1", 10_000..100_000),
+        (r#"json.type wide $[?(@.s=~"a{0,10}b")]"#, 2_000_000..20_000_000),
+        ("bf.exists filter 0", 14_000..16_000),
+        ("bf.exists usual 0", 0..10),
     ] {
         let (name, args) = line.split_once(' ').unwrap();
         let code = spec::lookup(name.as_bytes()).unwrap().data().unwrap().code;
@@ -447,7 +453,7 @@ fn transaction_is_charged_the_steps_that_its_commands_take() {
             OpHead { table: cluster.client.table, ..head },
             args.split(' ').map(str::as_bytes),
         );
-        cluster.partitions[0].begin(cluster.now, Access::Read);
+        cluster.partitions[0].begin(cluster.now, Redis::access(code));
         cost.run::<Redis>(&batch.op(0), &mut cluster.partitions[0], &mut Replies::default())
             .unwrap();
         assert!(steps.contains(&(cost.total() / 8)), "{line} costs {}", cost.total());

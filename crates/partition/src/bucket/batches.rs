@@ -29,6 +29,9 @@ pub(crate) const REPLY_BYTES_MAX: usize = 1 << 20;
 /// milliseconds in which no other client is served.
 const BATCH_COST_MAX: usize = 1 << 24;
 
+/// The most operations of a batch that [count their steps](quorate_base::work) and wait for a lock.
+const WAITING_COUNTED_MAX: usize = 4;
+
 /// The result of submitting a batch.
 #[derive(Debug)]
 pub enum Executed {
@@ -203,6 +206,11 @@ impl<M: StateMachine> Bucket<M> {
                     ExecuteStatus::Blocked(lock_requests) => {
                         run.expect_reply::<M>(partition, op);
                         self.counts.waits += 1;
+                        // Operations that count their steps have no estimate, and will run in a row.
+                        if M::cost(op, &mut || 0) > 0 {
+                            run.cost =
+                                run.cost.saturating_add(BATCH_COST_MAX / WAITING_COUNTED_MAX);
+                        }
                         if !self.parking.wait_for_locks(partition, waiter, lock_requests, now, out)
                             && enabled(Rule::BatchesStopBehindScripts)
                         {

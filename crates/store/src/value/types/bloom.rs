@@ -181,6 +181,12 @@ impl BloomFilter {
         self.size
     }
 
+    /// Returns whether this many new items need no further layer.
+    pub fn has_room_for(&self, items: usize) -> bool {
+        let fits = |last: &BloomLayer| last.items.saturating_add(items as u64) <= last.capacity;
+        self.expansion().is_none() || self.layers.last().is_some_and(fits)
+    }
+
     /// Returns whether the item may have been added. `false` is certain. Adds the number of bits that it
     /// tests to `probes`.
     pub fn contains(&self, hash: ItemHash, probes: &mut usize) -> bool {

@@ -244,6 +244,7 @@ fn by_child<'e, 'v>(
 
 /// Appends a packed value with its edits applied.
 fn rewrite(value: &[u8], edits: &[Located<'_>], at: usize, out: &mut Vec<u8>) {
+    quorate_base::work::spend(8 + value.len() / 16);
     let (own, nested) = split_own(edits, at);
     if let Some(EditKind::Replace(new)) = own {
         return out.extend_from_slice(new);

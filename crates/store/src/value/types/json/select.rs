@@ -251,7 +251,11 @@ impl<'a, 'b> Evaluation<'a, 'b> {
             self.regexes.insert(0, (pattern.to_vec(), compiled));
         }
         let Some((regex, bytes)) = &self.regexes[known.unwrap_or(0)].1 else { return Ok(false) };
-        self.budget.spend((text.len() + 1).saturating_mul(bytes / REGEX_BYTES[0]))?;
+        let steps = (text.len() + 1).saturating_mul(bytes / 256);
+        self.budget.spend(steps)?;
+        // The worst patterns take several times as long. One search may do that, but a transaction should not
+        // repeat it.
+        quorate_base::work::spend(steps.saturating_mul(3));
         Ok(regex.is_match(&String::from_utf8_lossy(text)))
     }
 
