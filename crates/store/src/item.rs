@@ -463,9 +463,10 @@ impl Item {
     pub(super) fn overwrite(&mut self, value: &[u8], expires: Option<Millis>) -> bool {
         let old = self.as_ref().shape();
         let new = old.with_value(value.len(), Encoding::Plain);
-        if old.encoding.is_large()
+        // Most overwrites keep the length, and then need not compute the sizes of the allocations.
+        if old.encoding != Encoding::Plain && old.encoding.is_large()
             || old.volatile != expires.is_some()
-            || old.bytes() != new.bytes()
+            || old.value != new.value && old.bytes() != new.bytes()
         {
             return false;
         }
