@@ -355,6 +355,47 @@ pub fn paths(path: &[u8]) {
     }
 }
 
+/// Uses lines as the arguments of a definition, a search and an aggregation. None may panic or hang.
+pub fn queries(data: &[u8]) {
+    let (tables, table) = (&mut Tables::new(*HASHER), TableIndex::default());
+    for line in [
+        "ft.create i SCHEMA t TEXT SORTABLE g TAG INDEXMISSING n NUMERIC p GEO v VECTOR FLAT 6 TYPE UINT8 DIM 2 DISTANCE_METRIC COSINE",
+        "hset d1 t red,shoe,running g a,b n 2 p 1,2 v ab",
+        "hset d2 t green n -0.5 v ba",
+        r#"json.set d3 $ {"t":["red","é"],"g":["a",null],"n":3}"#,
+    ] {
+        let (name, args) = line.split_once(' ').unwrap_or_default();
+        run_command(tables, name, &Vec::from_iter(args.split(' ').map(str::as_bytes)));
+    }
+    let lines = Vec::from_iter(data.split(|byte| *byte == b'\n'));
+    let [own, created] = [b"i", b"j"].map(|name| [&[&name[..]], &lines[..]].concat());
+    run_command(tables, "ft.create", &created);
+    for (is_aggregation, args) in [(false, &own[..]), (true, &own[..]), (false, &[b"j", b"*"])] {
+        let Ok(request) = quorate_search::request::SearchRequest::parse(is_aggregation, args)
+        else {
+            continue;
+        };
+        let outcome = quorate_search::search(
+            tables,
+            table,
+            &request,
+            quorate_search::SearchPace::Unpaused,
+            &Default::default(),
+        );
+        let Ok(quorate_search::SliceOutcome::Done(result)) = outcome else { continue };
+        let (parts, mut slices) =
+            ([quorate_search::PartialResult::decode(&result).expect("a valid result")], 0..100);
+        let pause = async || slices.next().map(drop).ok_or_else(quorate_search::too_long);
+        let emit = &mut |row: quorate_search::Row| {
+            row.fields.iter().for_each(|(_, value)| drop(value.text()))
+        };
+        let merged = std::pin::pin!(quorate_search::merge(&request, &parts, pause, emit));
+        assert!(
+            merged.poll(&mut std::task::Context::from_waker(std::task::Waker::noop())).is_ready()
+        );
+    }
+}
+
 /// Reads an RDB file. The result must not depend on the size of the reads, and an error's offset
 /// must lie within the file.
 pub fn files(data: &[u8]) {

@@ -32,6 +32,8 @@ pub struct Counters {
     pub scripts: u64,
     /// Additional locking rounds for keys that scripts did not declare.
     pub script_extra_rounds: u64,
+    /// Commands that read search indexes.
+    pub searches: u64,
     /// Session, node, pub/sub, ACL and the remaining scripting commands.
     pub others: u64,
     /// Requests that returned an error.
@@ -56,6 +58,7 @@ impl Counters {
         self.transactions += other.transactions;
         self.scripts += other.scripts;
         self.script_extra_rounds += other.script_extra_rounds;
+        self.searches += other.searches;
         self.others += other.others;
         self.errors += other.errors;
         self.logins_failed += other.logins_failed;
@@ -73,6 +76,7 @@ impl Counters {
             transactions: self.transactions - before.transactions,
             scripts: self.scripts - before.scripts,
             script_extra_rounds: self.script_extra_rounds - before.script_extra_rounds,
+            searches: self.searches - before.searches,
             others: self.others - before.others,
             errors: self.errors - before.errors,
             logins_failed: self.logins_failed - before.logins_failed,
@@ -85,7 +89,7 @@ impl Counters {
 
     /// Returns the total number of commands.
     pub fn commands(&self) -> u64 {
-        self.reads + self.writes + self.transactions + self.scripts + self.others
+        self.reads + self.writes + self.transactions + self.scripts + self.searches + self.others
     }
 
     /// Returns the number of commands of one class.
@@ -95,6 +99,7 @@ impl Counters {
             CommandClass::Write => self.writes,
             CommandClass::Transaction => self.transactions,
             CommandClass::Script => self.scripts,
+            CommandClass::Search => self.searches,
             CommandClass::Other => self.others,
         }
     }

@@ -130,6 +130,11 @@ fn paths_corpus_passes() {
 }
 
 #[test]
+fn queries_corpus_passes() {
+    run("queries", checks::queries);
+}
+
+#[test]
 fn rules_corpus_passes() {
     run("rules", checks::rules);
 }

@@ -27,6 +27,7 @@ const CORES: &[&str] = &[
     "proxy",
     "pubsub",
     "scripting",
+    "search",
     "store",
     "txn",
     "wire",

@@ -390,7 +390,6 @@ impl Executor {
         mut request: KeyedRequest,
         parts: usize,
     ) -> io::Result<Vec<u8>> {
-        self.worker.statistics.counters.borrow_mut().transactions += 1;
         let mut allowance = self.allowance.reply_per_part(parts);
         loop {
             let replies = commit(

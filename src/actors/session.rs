@@ -38,6 +38,7 @@ mod pubsub;
 mod reply;
 mod request;
 mod scan;
+mod search;
 mod sentinel;
 mod tracking;
 mod transaction;
@@ -180,8 +181,10 @@ struct Session {
     /// Whether an authenticated client is closed for a malformed or oversized request, whose rest
     /// may still be on its way.
     has_unparsed_input: bool,
-    /// The number of cluster scans so far, which gives each a different random seed.
-    scans: u64,
+    /// The count of the random numbers so far, which makes each differ from the last.
+    draws: u64,
+    /// The number of search commands that have failed. After each, the client may have missed a page of a cursor.
+    search_errors: u64,
 }
 
 /// The protocol state of a connection.
@@ -269,7 +272,8 @@ impl Session {
             settings: 0,
             has_unparsed_input: false,
             out: Vec::new(),
-            scans: 0,
+            draws: 0,
+            search_errors: 0,
         }
     }
 

@@ -229,7 +229,11 @@ impl WorkerState {
                 }
             });
         }
-        self.setup.slot_map.assign(&map.schema, map.closed_tables());
+        self.setup.slot_map.assign(
+            &map.schema,
+            map.closed_tables(),
+            map.version.max(self.setup.ungated_version),
+        );
         self.logged.replace(logged_partitions(map));
         self.layout.set(map.schema.layout());
         self.blocked.notify_leader_change();

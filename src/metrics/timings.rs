@@ -58,14 +58,16 @@ pub enum CommandClass {
     Transaction,
     /// A call of a script or function.
     Script,
+    /// A command that reads search indexes, such as `FT.SEARCH`.
+    Search,
     /// Any other command, such as `PING` or `INFO`.
     Other,
 }
 
 impl CommandClass {
     /// All classes, in the order of their discriminants.
-    pub const ALL: [CommandClass; 5] =
-        [Self::Read, Self::Write, Self::Transaction, Self::Script, Self::Other];
+    pub const ALL: [CommandClass; 6] =
+        [Self::Read, Self::Write, Self::Transaction, Self::Script, Self::Search, Self::Other];
 
     /// Returns the value of the label `class`.
     pub fn name(self) -> &'static str {
@@ -74,6 +76,7 @@ impl CommandClass {
             CommandClass::Write => "write",
             CommandClass::Transaction => "transaction",
             CommandClass::Script => "script",
+            CommandClass::Search => "search",
             CommandClass::Other => "other",
         }
     }

@@ -15,7 +15,7 @@ BLOOM = "test_bf_ and not reserve and not false_flags"
 
 
 @pytest.mark.parametrize("protocol", [2, 3])
-@pytest.mark.parametrize("file, selection, passes", [("test_json.py", "", 54), ("test_bloom.py", BLOOM, 5)])
+@pytest.mark.parametrize("file, selection, passes", [("test_json.py", "", 58), ("test_bloom.py", BLOOM, 5)])
 def test_redis_py_passes_its_own_tests(file, selection, passes, protocol):
     with running(replicas=3, durability="sync") as cluster:
         url = f"redis://127.0.0.1:{cluster.client_ports[0]}"

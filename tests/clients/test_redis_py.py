@@ -145,7 +145,7 @@ def test_client_name_and_library(cluster, node, protocol):
 
 def test_info_and_config(client, cluster, node):
     info = client.info()
-    assert info["redis_version"].startswith("7.")
+    assert info["redis_version"].startswith("8.")
     assert info["tcp_port"] == cluster.client_ports[node - 1]
     assert info["cluster_enabled"] == 0
     assert info["role"] == "master"

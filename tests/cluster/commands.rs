@@ -264,7 +264,7 @@ fn introspection_commands_describe_the_node() {
     for node in cluster.ids() {
         let mut client = cluster.connect(node);
         let info: String = redis::from_redis_value(client.query(&["INFO"]).unwrap()).unwrap();
-        for line in ["cluster_enabled:0", "role:master", "redis_version:7."] {
+        for line in ["cluster_enabled:0", "role:master", "redis_version:8."] {
             assert!(info.contains(line), "{line} in {info}");
         }
         let port = format!("tcp_port:{}", cluster.ports(node).client);

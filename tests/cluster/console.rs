@@ -412,3 +412,27 @@ fn console_applies_the_rules_of_its_user() {
         assert!(bearer.prompt(line).starts_with("(error) NOPERM"), "{line}");
     }
 }
+
+#[test]
+fn indexes_are_listed_with_their_size_and_progress() {
+    let cluster = Cluster::start_in_memory();
+    let (page, mut client) = (Page::open(&cluster, 2), cluster.connect(2));
+    assert_eq!(page.get("indexes")["indexes"], json!([]));
+    client.pipeline(
+        &[
+            "HSET a n 1",
+            "HSET b n text",
+            "FT.CREATE numbers SCHEMA n NUMERIC",
+            "FT.SEARCH numbers *",
+        ]
+        .map(String::from),
+    );
+    let index = &page.get("indexes?table=0")["indexes"][0];
+    assert_eq!(index["name"]["text"], "numbers");
+    assert_eq!([&index["documents"], &index["failures"], &index["progress"]], [&json!(1.0); 3]);
+    assert!(index["bytes"].as_f64().unwrap() > 0.0);
+    let (_, metrics) = crate::harness::http(cluster.ports(2).http, "/metrics").unwrap();
+    assert!(metrics.lines().any(|line| line.starts_with("quorate_commands_total")
+        && line.contains("search")
+        && !line.ends_with(" 0")));
+}

@@ -42,3 +42,21 @@ fn servers_that_refuse_psync_are_copied() {
     admin_ok(&cluster, &["copy", &shards[1].url()]);
     admin_ok(&cluster, &["compare", &shards[0].url()]);
 }
+
+/// Our Redis has no search module, so a second cluster is the source.
+#[test]
+fn indexes_are_recreated_from_their_descriptions() {
+    let (source, cluster) = (Cluster::start_in_memory(), Cluster::start_in_memory());
+    let mut client = source.connect(1);
+    for line in [
+        "FT.CREATE h PREFIX 2 a b FILTER @n>0 LANGUAGE german STOPWORDS 1 x SCHEMA t TEXT WEIGHT 2 NOSTEM g TAG SEPARATOR ; n NUMERIC SORTABLE",
+        "FT.CREATE j ON JSON SCHEMA $.g AS g TAG CASESENSITIVE $.v AS v VECTOR HNSW 6 TYPE FLOAT32 DIM 2 DISTANCE_METRIC IP INDEXMISSING",
+    ] {
+        assert_eq!(client.call(line), "OK");
+    }
+    admin_ok(&cluster, &["copy", &format!("redis://127.0.0.1:{}", source.ports(1).client)]);
+    for line in ["FT.INFO h", "FT.INFO j"] {
+        let definition = |info: String| info.split_once("num_docs").unwrap().0.to_owned();
+        assert_eq!(definition(cluster.connect(2).call(line)), definition(client.call(line)));
+    }
+}

@@ -2,6 +2,7 @@
 //!
 //! `tests/formats/VERSION.tar.gz` has those of one node, and the replies that the node gave to
 //! [`READS`]. `QUORATE_WRITE_FORMATS=1` adds the file for the current version, unless it exists.
+//! `cluster-version-1.tar.gz` is from the last build without search.
 
 use crate::harness::{Client, Cluster, Process, Protocol, TIMEOUT, eventually, run, show};
 use std::fs;
@@ -29,6 +30,7 @@ EVAL for/n=1,600/do/redis.call('rpush',KEYS[1],string.rep('x',30)..n)/end 1 @lon
 EVAL for/n=1,600/do/redis.call('hset',KEYS[1],'f'..n,n)/end 1 @large-hash
 EVAL for/n=1,600/do/redis.call('sadd',KEYS[1],'m'..n)/end 1 @large-set
 EVAL for/n=1,600/do/redis.call('zadd',KEYS[1],n,'m'..n)/end 1 @large-sorted
+JSON.SET @document $ [1,[true]]; BF.ADD @filter a; FT.CREATE @index PREFIX 1 @ SCHEMA b TEXT; FT.ALIASADD @alias @index
 SELECT 2; SET @cart book; SELECT 3; INCRBY @counter 5; SADD @tags a b; SET @register x";
 
 const READS: &str = "SELECT 0; DBSIZE; MGET @string @integer @one @two @deleted; PEXPIRETIME @expiring
@@ -36,6 +38,7 @@ GETRANGE @long 300000 -1; BITPOS @bits 1; PFCOUNT @sketch; GEOHASH @places berli
 HMGET @hash a b; SORT @integers; SORT @set ALPHA; ZRANGE @sorted 0 -1 WITHSCORES
 HPEXPIRETIME @fields FIELDS 1 a; XRANGE @stream - +; XPENDING @stream group
 LINDEX @long-list 599; HLEN @large-hash; HGET @large-hash f7; SCARD @large-set; ZRANK @large-sorted m77
+JSON.GET @document; BF.MEXISTS @filter a b; FT.SEARCH @alias text NOCONTENT
 FCALL answer 0; ACL GETUSER ann; CONFIG GET slowlog-max-len
 SELECT 2; GET @cart; SELECT 3; GET @counter; SCARD @tags; GET @register";
 

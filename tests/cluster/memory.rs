@@ -170,8 +170,24 @@ impl Target {
         }
     }
 
+    /// Creates an index with the name `key` over this many hashes, unless it still exists.
+    fn store_documents(&self, key: &str, count: usize) {
+        let mut client = self.0.connect(1);
+        client.set_timeout(TIMEOUT * 5);
+        if client.call(&format!("FT.CREATE {key} PREFIX 1 {key}: SCHEMA text TEXT n NUMERIC"))
+            == "OK"
+        {
+            client.pipeline(&Vec::from_iter(
+                (0..count).map(|n| format!("HSET {key}:{n} n {n} text m{n:0100}")),
+            ));
+        }
+    }
+
     /// Stores a value of a group's type with this many elements, unless the key still has it.
     fn store(&self, group: CommandGroup, key: &str, elements: usize) {
+        if group == CommandGroup::Search {
+            return self.store_documents(key, elements / 20);
+        }
         let kind = match group {
             CommandGroup::Type(kind) => kind,
             CommandGroup::Generic => ValueType::Set,
@@ -227,6 +243,9 @@ fn greedy_call(spec: &Spec, key: &str, repeats: usize) -> String {
     let is_stream = spec.doc.group == CommandGroup::Type(ValueType::Stream);
     let argument = |word: &str, nth: usize| match word {
         "key" | "source" | "src" | "key1" | "key2" | "sourcekey" => key.to_owned(),
+        "index" if spec.doc.group == CommandGroup::Search => key.to_owned(),
+        "query" if name == "ft.search" => "* LIMIT 0 1000000".into(),
+        "query" if name == "ft.aggregate" => "* LOAD * SORTBY 1 @text WITHCURSOR".into(),
         "destination" | "destkey" | "dst" | "newkey" => format!("{key}2"),
         "numkeys" | "numfields" | "numids" => (repeats + 1).to_string(),
         "count" if name.contains("rand") => "-1000000".into(),

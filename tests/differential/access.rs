@@ -65,7 +65,7 @@ fn command_categories_match_redis() {
     let Some(([mut pair, _], _cluster, _redis)) = Pair::start() else { return };
     let [ours, theirs] = pair.names(&["ACL", "CAT"]);
     // The reference server has no modules.
-    assert_eq!(&ours ^ &theirs, ["array", "bloom", "json"].map(String::from).into());
+    assert_eq!(&ours ^ &theirs, ["array", "bloom", "json", "search"].map(String::from).into());
     let known = pair.common(&["COMMAND", "LIST"]);
     assert!(known.len() > 300);
     for category in pair.common(&["ACL", "CAT"]) {

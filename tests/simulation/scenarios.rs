@@ -53,6 +53,7 @@ mod reconnection;
 mod redundancy;
 mod replay;
 mod scan;
+mod search;
 mod settings;
 mod split_faults;
 mod splits;
@@ -81,7 +82,8 @@ fn every_rule_has_a_test_that_breaks_it() {
     let files = fs::read_dir(root.join("tests/simulation/scenarios")).unwrap();
     let scenarios: String =
         files.map(|file| fs::read_to_string(file.unwrap().path()).unwrap()).collect();
-    let mutants = fs::read_to_string(root.join("crates/sim/src/mutants.rs")).unwrap_or_default();
+    let lists = ["crates/sim/src/mutants.rs", "crates/commands/src/search/tests.rs"];
+    let mutants = lists.map(|path| fs::read_to_string(root.join(path)).unwrap()).concat();
     let is_tested = |rule: &Rule| {
         let name = format!("Rule::{rule:?}");
         let mut paths = mutants.split(|one: char| !one.is_alphanumeric() && one != ':');

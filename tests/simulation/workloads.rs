@@ -22,6 +22,7 @@ mod linearizable;
 mod operator;
 mod priorities;
 mod pubsub;
+mod search;
 mod splits;
 mod standby;
 mod tables;
@@ -64,6 +65,9 @@ const KEYSPACE_TABLE: u8 = 4;
 const MIGRATION_TABLES: [u8; 2] = [5, 6];
 /// The table that changes its storage class.
 const CHANGING_TABLE: u8 = 7;
+/// The tables with search indexes. The first two are swapped.
+const DOCUMENT_TABLES: [u8; 2] = [8, 9];
+const ACCOUNTS_TABLE: u8 = 10;
 
 /// A group of clients and the checks of their replies.
 #[derive(Clone, Copy, Debug, PartialEq, ValueEnum)]
@@ -91,6 +95,7 @@ pub enum Workload {
     Commands,
     Standby,
     Splits,
+    Search,
 }
 
 impl Workload {
@@ -101,10 +106,11 @@ impl Workload {
     }
 }
 
-/// Chooses one to three workloads that can run together. Half of the runs also split and merge.
+/// Chooses one to three workloads that can run together. Half of the runs also split and merge, and some
+/// also search.
 pub fn choose(rng: &mut fastrand::Rng) -> Vec<Workload> {
     let mut all = Workload::value_variants().to_vec();
-    all.retain(|workload| *workload != Workload::Splits);
+    all.retain(|workload| ![Workload::Splits, Workload::Search].contains(workload));
     // These workloads cover the most code, so they run more often.
     all.extend([Workload::Appends, Workload::Appends, Workload::Appends, Workload::Eventual]);
     all.push(Workload::Commands);
@@ -112,6 +118,9 @@ pub fn choose(rng: &mut fastrand::Rng) -> Vec<Workload> {
     all.truncate(rng.usize(1..=3));
     if let Some(alone) = all.iter().find(|workload| workload.runs_alone()) {
         all = vec![*alone];
+    } else if rng.clone().u8(..4) == 0 {
+        // The draw leaves the generator as it is, so that the saved seeds keep their faults.
+        all.push(Workload::Search);
     }
     all.extend(rng.bool().then_some(Workload::Splits));
     let variants = Workload::value_variants().iter().copied();
@@ -187,5 +196,6 @@ pub async fn run(workload: Workload, context: Context) -> Checked {
         Workload::Standby => standby::run(context).await,
         Workload::Splits => splits::run(context).await,
         Workload::Tables => tables::run(context).await,
+        Workload::Search => search::run(context).await,
     }
 }

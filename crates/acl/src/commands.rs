@@ -18,7 +18,10 @@ const CATEGORIES: [&str; 21] = [
 /// Returns the names of all categories, without their `@`.
 pub(super) fn categories() -> impl Iterator<Item = &'static str> {
     let of_types = ValueType::ALL.iter().map(|kind| &kind.info().category[1..]);
-    CATEGORIES.into_iter().chain(of_types.filter(|name| !CATEGORIES.contains(name)))
+    CATEGORIES
+        .into_iter()
+        .chain(of_types.filter(|name| !CATEGORIES.contains(name)))
+        .chain(["search"])
 }
 
 /// All commands of Redis 7.4, one per line as a group and a name. Rules written for Redis may refer

@@ -10,7 +10,7 @@ use super::selector::Selector;
 use quorate_commands::argv::{Argv, ArgvBuf};
 use quorate_commands::describe::{KeyUse, narrowed_use, unnamed_keys, visit_keys};
 use quorate_commands::pubsub::PubSubCall;
-use quorate_commands::spec::{self, ADMIN, NO_AUTH, Run, Spec};
+use quorate_commands::spec::{self, ADMIN, CommandGroup, NO_AUTH, Run, Spec};
 use quorate_pubsub::TopicKind;
 
 /// A user's selectors. A single selector must allow a command together with all its keys and
@@ -82,6 +82,25 @@ impl Rights {
         Err(nearest.map_or_else(of_command, |(_, denial)| denial))
     }
 
+    /// Checks a search command, once the key `prefixes` of its index are known.
+    ///
+    /// # Errors
+    /// Fails unless one selector allows the command, and reading all keys with these prefixes.
+    pub fn check_search(&self, spec: &Spec, prefixes: &[impl AsRef<[u8]>]) -> Result<(), Denial> {
+        let (number, mut denied) = (INDEX.number(spec), &b""[..]);
+        for selector in self.selectors().filter(|one| one.allows_some_call(number)) {
+            match prefixes
+                .iter()
+                .map(AsRef::as_ref)
+                .find(|prefix| !selector.reads_all_keys_from(prefix))
+            {
+                Some(prefix) => denied = prefix,
+                None => return Ok(()),
+            }
+        }
+        Err(Denial::new(DenialReason::Key, &[denied, b"*"].concat()))
+    }
+
     /// Returns whether an existing subscription to a channel or pattern is still allowed after the
     /// user's permissions have changed.
     pub fn allow_topic(&self, kind: TopicKind, name: &[u8]) -> bool {
@@ -134,7 +153,15 @@ fn denied_key(
         (needed, place) = (others, place + 1);
     });
     denied.or_else(|| {
-        let reader = unnamed_keys(spec, argv).filter(|_| !selector.reads_all_keys())?;
+        // A change of an index can delete keys, or redirect the queries of other users.
+        let is_allowed = || {
+            if spec.doc.group == CommandGroup::Search {
+                selector.has_all_keys()
+            } else {
+                selector.reads_all_keys()
+            }
+        };
+        let reader = unnamed_keys(spec, argv).filter(|_| !is_allowed())?;
         Some((place, Denial::new(DenialReason::UnnamedKeys, reader.as_bytes())))
     })
 }

@@ -147,6 +147,11 @@ impl Selector {
         self.reads_all_keys_from(b"")
     }
 
+    /// Returns whether every key may be read and written.
+    pub(super) fn has_all_keys(&self) -> bool {
+        self.all_keys
+    }
+
     /// Returns whether a single pattern allows reading every key that starts with `prefix`.
     pub(super) fn reads_all_keys_from(&self, prefix: &[u8]) -> bool {
         let mut readable = self.keys.iter().filter(|(_, allowed)| allowed.covers(KeyUse::READ));

@@ -507,6 +507,31 @@ SealedPartitionsKeepOutcomes,
     DivergedLeadersStay,
     /// A group switches its voters only after enough of them have stored a new entry.
     NewVotersRespondFirst,
+
+    // Search.
+
+    /// A table reports every change and removal of an item to its hook.
+    ChangesReachTheHook,
+    /// A table reports every new item to its hook.
+    InsertionsReachTheHook,
+    /// A query first indexes the keys that have changed.
+    SearchesIndexMarkedKeys,
+    /// A query waits until a new index has found all existing keys.
+    SearchesWaitForBackfills,
+    /// A query ignores keys and hash fields that have expired but are still stored.
+    SearchesHideExpiredKeys,
+    /// A query evaluates a segment again if it has grown since an earlier slice.
+    SlicesSeeNewDocuments,
+    /// A query evaluates a segment again if too many of its best matches have died since an earlier slice.
+    SlicesReplaceDeadHits,
+    /// A split passes on the keys that have changed but are not indexed again yet.
+    SplitsKeepMarks,
+    /// After a merge, an index scans the keys that had no index in their old partition.
+    MergesBackfillUnindexedKeys,
+    /// A query over several partitions takes its result under locks on all of them.
+    SearchesLockAllPartitions,
+    /// A query in a script or a transaction sees the earlier writes of that program.
+    SearchesSeeTheirProgram,
 }
 
 #[cfg(debug_assertions)]

@@ -197,6 +197,12 @@ pub trait Administration {
         None
     }
 
+    /// Brings a table's search indexes up to date with its changed keys, at the monotonic time `now` in ms. If there
+    /// `is_time`, also does a slice of their background work. Returns whether such work is left.
+    fn maintain_indexes(_: &mut Tables, _: TableIndex, _now: u64, _is_time: bool) -> bool {
+        false
+    }
+
     /// Appends a change to `journal`, for a replica that has no clients' keys. It applies only the
     /// changes of its catalog.
     fn record(_: CommittedWrite<'_>, _: &mut Tables, _now: Millis, _journal: &mut Batch) {}

@@ -19,6 +19,8 @@ pub struct KeyChange {
     pub was_there: bool,
     /// The type of the key's current value, or `None` if the key is now absent.
     pub holds: Option<ValueType>,
+    /// Whether a command may have written the key. Otherwise it has only been read.
+    pub is_written: bool,
 }
 
 /// The difference between a table's uncommitted state and its state in the partitions.
@@ -29,6 +31,8 @@ pub struct TableChanges {
     pub is_emptied: bool,
     /// The keys that may have changed.
     pub keys: BTreeMap<Vec<u8>, KeyChange>,
+    /// The definitions of the table's search indexes, if the transaction has changed them. A flush removes them all.
+    pub definitions: Option<Vec<u8>>,
 }
 
 /// A set of keys that no other request can change while a script runs.

@@ -34,6 +34,7 @@ struct SharedRoutes {
 
 #[derive(Debug, Default)]
 struct Routes {
+    version: u32,
     /// The catalog's element, which places checkpoints, equals the element of table 0.
     tables: Vec<TableRoute>,
     serving: BTreeSet<PartitionId>,
@@ -64,7 +65,12 @@ impl SlotMap {
         let tables: Vec<TableRoute> = placed_like().map(route).collect();
         let serving: BTreeSet<_> = tables.iter().flat_map(|table| table.addressed.iter()).collect();
         let map = SlotMap(Arc::default());
-        map.store(Arc::new(Routes { tables, stored: serving.clone(), serving }));
+        map.store(Arc::new(Routes {
+            tables,
+            stored: serving.clone(),
+            serving,
+            version: crate::version::NEWEST,
+        }));
         map
     }
 
@@ -80,8 +86,8 @@ impl SlotMap {
         }))
     }
 
-    /// Routes all tables as `schema` defines them, except the `closed` ones.
-    pub fn assign(&self, schema: &Schema, closed: TableSet) {
+    /// Routes all tables as `schema` defines them, except the `closed` ones. `version` is the cluster's active one.
+    pub fn assign(&self, schema: &Schema, closed: TableSet, version: u32) {
         let mut ranges = BTreeMap::new();
         let mut partitions =
             |range| ranges.entry(range).or_insert_with(|| Partitions::of(schema, range)).clone();
@@ -104,7 +110,13 @@ impl SlotMap {
             tables: placed_like().map(route).collect(),
             serving: serving.collect(),
             stored: schema.stored_ids().collect(),
+            version,
         }));
+    }
+
+    /// Returns the cluster's active [version](crate::version), which decides the operations that may be sent.
+    pub fn version(&self) -> u32 {
+        self.0.routes.load().version
     }
 
     fn store(&self, routes: Arc<Routes>) {

@@ -4,8 +4,7 @@
 //! the formats that any node writes or sends. `admin upgrade finalize` raises it once all nodes
 //! support a newer one. Until then, each node can return to the previous release.
 //!
-//! Until the first release, formats change freely and the version stays 1. Afterwards, to change a
-//! format or the effect of a command:
+//! To change a format or the effect of a command:
 //!
 //! 1. Raise [`NEWEST`], unless that has happened since the last release.
 //! 2. Add a constant for the feature. Use the new behaviour only if the active version has reached
@@ -19,7 +18,10 @@
 use quorate_base::error::Declined;
 
 /// The newest version that this build supports. A new cluster starts with it.
-pub const NEWEST: u32 = 1;
+pub const NEWEST: u32 = 2;
+
+/// The first version with search indexes: their operations, and their definitions in snapshots and backups.
+pub const SEARCH: u32 = 2;
 
 /// The oldest version that this build supports.
 pub const OLDEST: u32 = 1;

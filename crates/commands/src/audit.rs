@@ -79,6 +79,9 @@ pub(crate) const TABLE: Option<AuditFn> = Some(|_, table| vec![format!("table {t
 pub(crate) const STORAGE_CLASS: Option<AuditFn> =
     Some(|_, table| vec![format!("the storage class of table {table}").into()]);
 
+/// For a command without subcommands, whose first argument is the target.
+pub(crate) const NAMED: Option<AuditFn> = Some(|argv, _| join(argv.from(1).take(1)));
+
 /// For a subcommand whose first argument is the target.
 pub(crate) const FIRST_ARGUMENT: Option<AuditFn> = Some(|argv, _| join(argv.from(2).take(1)));
 

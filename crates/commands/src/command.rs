@@ -259,6 +259,8 @@ pub(crate) const SETS_CACHING: Flags = 1 << 43;
 pub const IN_SCRIPT: Flags = 1 << 44;
 /// The command marks one point in a log, which the replicas of an eventual table do not share.
 pub(crate) const NEEDS_ORDER: Flags = 1 << 45;
+/// The command reads no keys, only facts about them. It is not in the ACL category `@read`.
+pub(crate) const DESCRIBES: Flags = 1 << 46;
 /// The command reads all tables, except any that follow its `SKIP` argument.
 pub(crate) const EXPORTS: Flags = 1 << 47;
 /// The session accesses partitions for the command, although it is not a data command.
@@ -313,6 +315,8 @@ pub enum CommandGroup {
     HyperLogLog,
     /// Geospatial indexes, which are stored as sorted sets.
     Geo,
+    /// Indexes over hashes and JSON documents.
+    Search,
     /// Connection management.
     Connection,
     /// Server management.
@@ -345,6 +349,7 @@ impl CommandGroup {
             CommandGroup::Bitmap => "bitmap",
             CommandGroup::HyperLogLog => "hyperloglog",
             CommandGroup::Geo => "geo",
+            CommandGroup::Search => "search",
             CommandGroup::Connection => "connection",
             CommandGroup::Server => "server",
             CommandGroup::Transactions => "transactions",
@@ -516,6 +521,8 @@ pub enum Split {
     /// The command has no keys and no cursor, like `KEYS` and `RANDOMKEY`. It visits the partitions
     /// in turn, in steps of bounded work.
     Iterate,
+    /// The command has no keys, and [reads the indexes](crate::search::answer) of a table's partitions.
+    Search,
     /// The command has no keys and goes to the partition that owns the slot in `argv[2]`.
     Slot,
     /// The command has no keys and goes to the partition numbered in `argv[2]`. It is not ordered
@@ -562,6 +569,10 @@ pub enum Merge {
     /// Concatenates replies that are nil or hold one stream, as an array or a map. Returns nil if
     /// all are nil.
     Streams,
+    /// Like `Status`, but if a partition has changed an index, ignores the errors of partitions that needed no change.
+    /// The partitions disagree about an index only after
+    /// one has lost its data, and a command that repairs that must not report a failure.
+    AnySuccess,
 }
 
 /// Returns the [`Run`] of a command that accesses data.
@@ -692,6 +703,7 @@ impl Spec {
                     Split::AllPartitions { locked: false, .. }
                     | Split::Scan
                     | Split::Iterate
+                    | Split::Search
                     | Split::Slot,
                 ..
             }) => Scope::PartitionRead,
@@ -804,7 +816,7 @@ impl Spec {
         let of_keys = !group(CommandGroup::Cluster);
         let first = [
             (keyspace, "@keyspace"),
-            (has(READONLY) && !has(SCRIPTING) && of_keys, "@read"),
+            (has(READONLY) && !has(SCRIPTING | DESCRIBES) && of_keys, "@read"),
             (has(WRITE) && of_keys, "@write"),
         ];
         let sorted = [ValueType::Set, ValueType::SortedSet, ValueType::List];
@@ -817,6 +829,7 @@ impl Spec {
             (group(CommandGroup::Bitmap), "@bitmap"),
             (group(CommandGroup::HyperLogLog), "@hyperloglog"),
             (group(CommandGroup::Geo), "@geo"),
+            (group(CommandGroup::Search), "@search"),
             (has(PUBSUB), "@pubsub"),
             (has(ADMIN) || has(ADMINISTRATION), "@admin"),
             (has(FAST), "@fast"),

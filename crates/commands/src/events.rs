@@ -301,6 +301,7 @@ mod tests {
         let writes = all.filter(|spec| spec.access() == Access::Write);
         let has_none = |spec: &&Spec| {
             spec.data().is_some()
+                && crate::search::catalog_change(spec.data().unwrap().code).is_none()
                 && spec.events.is_none()
                 && spec.event.is_none()
                 && default_event(spec) == CHANGED

@@ -8,7 +8,7 @@ use std::fmt::{Display, Write as _};
 /// a line per command.
 pub(super) fn report(node_stats: &NodeStats, requested: Argv<'_>) -> String {
     let is_requested = |section: &str| {
-        let is_default = !matches!(section, "Commandstats" | "Latencystats");
+        let is_default = !matches!(section, "Commandstats" | "Latencystats" | "Search");
         let names = |arg: &[u8]| {
             let is = |name: &str| arg.eq_ignore_ascii_case(name.as_bytes());
             is(section) || is_default && is("default") || is("all") || is("everything")
@@ -25,6 +25,7 @@ pub(super) fn report(node_stats: &NodeStats, requested: Argv<'_>) -> String {
         ("Replication", replication),
         ("CPU", cpu),
         ("Modules", modules),
+        ("Search", search),
         ("Commandstats", commandstats),
         ("Errorstats", errorstats),
         ("Latencystats", latencystats),
@@ -223,6 +224,15 @@ fn modules(_: &NodeStats, section: &mut InfoSection) {
     }
 }
 
+fn search(stats: &NodeStats, section: &mut InfoSection) {
+    let queries =
+        stats.calls.iter().filter(|(name, _)| ["ft.search", "ft.aggregate"].contains(&&name[..]));
+    section.field(
+        "search_total_queries_processed",
+        queries.map(|(_, command)| command.calls).sum::<u64>(),
+    );
+}
+
 fn cpu(stats: &NodeStats, section: &mut InfoSection) {
     if let Some((kernel, own)) = stats.cpu_seconds {
         section.field("used_cpu_sys", format_args!("{kernel:.6}"));
@@ -313,7 +323,7 @@ mod tests {
     #[test]
     fn sections_come_in_order_and_by_name() {
         let all = report_for(&[]);
-        assert!(all.starts_with("# Server\r\nredis_version:7.4.7\r\nredis_mode:standalone\r\n"));
+        assert!(all.starts_with("# Server\r\nredis_version:8.8.0\r\nredis_mode:standalone\r\n"));
         assert!(all.contains("\r\nuptime_in_seconds:90061\r\nuptime_in_days:1\r\n"));
         assert!(all.ends_with(
             "\r\n\r\n# Cluster\r\ncluster_enabled:0\r\n\r\n# Keyspace\r\ndb0:keys=3,expires=1,avg_ttl=500\r\n"

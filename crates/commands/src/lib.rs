@@ -50,7 +50,7 @@
 //! | | Blocked clients | [`blocked`], [`pop_run`], `blocking_plan` |
 //! | Dispatch | The command table and the state machine | [`spec`], [`effects`] |
 //! | Handlers | Data types | `strings`, `bits`, `lcs`, `hashes`, `lists`, `sets`, `sorted_sets`, `streams`, `geo`, `hyperloglog`, `json`, `bloom` |
-//! | | Keys of any type | `keys`, `rename`, `sort`, `iteration`, [`object`], [`dump`], [`migrate`], `events` |
+//! | | Keys of any type | `keys`, `rename`, `sort`, `iteration`, [`object`], [`dump`], [`migrate`], `events`, [`search`] |
 //! | | Coordination | `watch`, `blocking`, `waits`, [`scripts`], [`catalog`], [`pubsub`], [`eventual`] |
 //! | | Connection and server | [`connection`], [`acl`], `server`, [`describe`], `info`, `admin`, `diagnostics`, [`persistence`] |
 //! | | Cluster | `cluster`, `holds`, [`fence`], [`checkpoint`], `seal`, `archive`, [`receipts`] |
@@ -124,6 +124,7 @@ mod routing;
 pub mod scan;
 pub mod scripts;
 pub mod seal;
+pub mod search;
 pub mod sentinel;
 mod server;
 pub mod session;

@@ -1,7 +1,7 @@
 //! The modules that Quorate reports to have.
 //!
-//! Quorate loads no module. But client libraries look for Redis's modules before they use JSON or Bloom filters,
-//! so `MODULE LIST`, `HELLO` and `INFO` name the module of each such built-in type.
+//! Quorate loads no module. But client libraries look for Redis's modules before they use JSON, Bloom filters or
+//! search, so `MODULE LIST`, `HELLO` and `INFO` name the module of each such built-in feature.
 
 use super::reply::Reply;
 use quorate_store::value::ValueType;
@@ -11,7 +11,7 @@ pub(crate) const VERSION: i64 = 80_800;
 
 /// Returns the names of the modules.
 pub(crate) fn names() -> impl Iterator<Item = &'static str> {
-    ValueType::ALL.iter().filter_map(|kind| Some(kind.module()?.module))
+    ValueType::ALL.iter().filter_map(|kind| Some(kind.module()?.module)).chain(["search"])
 }
 
 /// Writes the reply to `MODULE LIST`.

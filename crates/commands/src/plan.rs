@@ -10,8 +10,8 @@
 
 use super::argv::{Argv, table_index};
 use super::command::{
-    AclCommand, BLOCKING, Data, Merge, NEEDS_ORDER, NodeFn, PubSubCall, Run, ScriptCommand,
-    SessionFn, Spec, Split, TableScope, WRITE,
+    AclCommand, BLOCKING, CommandGroup, Data, Merge, NEEDS_ORDER, NodeFn, PubSubCall, Run,
+    ScriptCommand, SessionFn, Spec, Split, TableScope, WRITE,
 };
 use super::error::{CommandError, NOT_AN_INTEGER, SYNTAX, wrong_arity_text};
 use super::properties::EventualUse;
@@ -25,6 +25,7 @@ use quorate_base::ids::{PartitionId, Slot, TableIndex};
 use quorate_batch::machine::StateMachine;
 use quorate_batch::refusal::Refusal;
 use quorate_batch::{Batch, OpHead};
+use quorate_cluster::version;
 use quorate_store::number::parse_int;
 use quorate_store::tables::Access;
 use quorate_txn::protocol::{LockKey, LockRequest, Mode, ReadKind, TxnPart, TxnRequest};
@@ -61,6 +62,8 @@ pub enum Plan {
     },
     /// The partitions are scanned in turn, in steps of bounded work.
     Scan(ClusterScan),
+    /// The session [answers](crate::search::answer) the command from the table's search indexes.
+    Search,
     /// The command is rejected with this error.
     Rejected(CommandError),
 }
@@ -142,6 +145,12 @@ pub fn plan(spec: &Spec, argv: Argv<'_>, place: &RoutingContext<'_>) -> Plan {
             (_, None) => Plan::Rejected(SYNTAX),
         };
     };
+    if spec.doc.group == CommandGroup::Search && place.slot_map.version() < version::SEARCH {
+        return Plan::Rejected(
+            "ERR search needs all nodes to run this release: run `quorate admin upgrade finalize`"
+                .into(),
+        );
+    }
     let is_eventual = place.slot_map.is_eventual(place.table);
     let has_keys = spec.keys.first > 0 || data.visit_keys.is_some();
     let swaps = matches!(data.split, Split::AllPartitions { over: TableScope::Two, .. });
@@ -206,6 +215,7 @@ pub fn plan(spec: &Spec, argv: Argv<'_>, place: &RoutingContext<'_>) -> Plan {
         Split::Scan | Split::Iterate => {
             return Plan::Scan(ClusterScan::new(data.code, argv, place));
         }
+        Split::Search => return Plan::Search,
         Split::Slot => {
             return match parse_int(argv.get(2)) {
                 Some(slot @ 0..16384) => {

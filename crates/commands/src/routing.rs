@@ -124,11 +124,16 @@ impl ReplyLayout {
         for piece in &self.pieces {
             encoded.push(piece.reply(replies)?);
         }
+        if self.merge == Merge::AnySuccess && encoded.iter().any(|reply| !reply.starts_with(b"-")) {
+            encoded.retain(|reply| {
+                !quorate_search::catalog::is_already_done(reply.trim_prefix(b"-").trim_ascii_end())
+            });
+        }
         if let Some(error) = encoded.iter().find(|reply| reply.first() == Some(&b'-')) {
             return Some(Merged::Error(error));
         }
         Some(match self.merge {
-            Merge::Status => Merged::First(encoded.first()?),
+            Merge::Status | Merge::AnySuccess => Merged::First(encoded.first()?),
             Merge::Last => Merged::First(encoded.last()?),
             Merge::Sum => {
                 let mut numbers = encoded.iter().map(|reply| integer_reply(reply));

@@ -22,8 +22,8 @@ use super::audit::AuditedAction;
 use super::{
     acl, admin, bits, blocking, bloom, catalog, cluster, connection, diagnostics, dump, eventual,
     fence, geo, hashes, hyperloglog, iteration, json, keys, lcs, lists, migrate, object,
-    persistence, pubsub, rename, scripts, server, sets, sort, sorted_sets, streams, strings, waits,
-    watch,
+    persistence, pubsub, rename, scripts, search, server, sets, sort, sorted_sets, streams,
+    strings, waits, watch,
 };
 use quorate_base::ids::TableIndex;
 use quorate_batch::OpCode;
@@ -63,6 +63,7 @@ const GROUPS: &[&[Spec]] = &[
     fence::COMMANDS,
     json::COMMANDS,
     bloom::COMMANDS,
+    search::COMMANDS,
 ];
 
 /// The specs of internal operations, which clients cannot call by name.
@@ -79,6 +80,7 @@ const OPERATIONS: &[&[Spec]] = &[
     eventual::OPERATIONS,
     sorted_sets::OPERATIONS,
     json::OPERATIONS,
+    search::OPERATIONS,
 ];
 
 /// Returns all top-level commands, group by group.
@@ -400,6 +402,7 @@ mod tests {
                 | Split::Partition
                 | Split::Scan
                 | Split::Iterate
+                | Split::Search
                 | Split::AllPartitions { .. } => {
                     assert_eq!(spec.keys, NO_KEYS, "{name}");
                 }

@@ -12,9 +12,11 @@ use super::gather::Gather;
 use super::node_query::{NodeQuery, WorkerRequest, WorkerResponse};
 use super::plan::{Plan, ReplyLayout, RoutingContext, plan, route_one};
 use super::reply::Reply;
+use super::search::{self, Read, ReadRequest, ReadScope, SearchHost};
 use super::spec::CommandGroup;
 use super::stats::NodeStats;
-use super::{Redis, resolve, spec};
+use super::{CommandResult, Redis, resolve, spec};
+use futures::FutureExt;
 use quorate_base::ids::{Millis, PartitionId, TableIndex};
 use quorate_base::slots::SlotRanges;
 use quorate_batch::machine::{Answered, Costs, StateMachine, Transactional};
@@ -138,6 +140,11 @@ impl Cluster {
                     })
                     .collect();
                 layout.merge(&replies, &mut reply);
+            }
+            Plan::Search => {
+                route.push_str("search");
+                let answered = search::answer(spec.data().unwrap().code, argv, self, &mut reply);
+                answered.now_or_never().unwrap().unwrap_or_else(|error| reply.error(&error));
             }
             Plan::Scan(mut scan) => {
                 route.push_str("walk");
@@ -265,6 +272,39 @@ impl Cluster {
     }
 }
 
+impl SearchHost for Cluster {
+    fn partitions(&self) -> usize {
+        self.slot_map.partitions_of(self.client.table).count().into()
+    }
+
+    async fn read(
+        &mut self,
+        scope: ReadScope,
+        read: Read,
+        args: &[&[u8]],
+    ) -> CommandResult<Vec<Vec<u8>>> {
+        let parts = ReadRequest::new(&read, args).parts(&self.slot_map, self.client.table, scope);
+        Ok(parts.iter().map(|(partition, batch)| self.run(*partition, batch).bytes).collect())
+    }
+
+    async fn pause(&mut self, _: bool, _: u64) -> CommandResult {
+        Ok(())
+    }
+
+    fn random_id(&mut self) -> Option<u64> {
+        Some(0)
+    }
+
+    fn reader(&mut self) -> search::Reader {
+        self.client.usage.commands += 1;
+        search::Reader { connection: 1, serial: self.client.usage.commands }
+    }
+
+    fn authorise(&mut self, _: &[serde_bytes::ByteBuf]) -> CommandResult {
+        Ok(())
+    }
+}
+
 /// Returns all stored items, including the expired ones.
 fn contents(keyspace: &Keyspace) -> BTreeMap<(TableIndex, Vec<u8>), (ValueBuf, Option<Millis>)> {
     let mut items = BTreeMap::new();
@@ -362,6 +402,11 @@ fn hashes() {
 #[test]
 fn json() {
     script("json");
+}
+
+#[test]
+fn search() {
+    script("search");
 }
 
 #[test]
@@ -941,12 +986,12 @@ fn reference() -> String {
         }
     }
     for (name, spec) in &ours {
-        if let CommandGroup::Type(kind) = spec.doc.group
-            && kind.module().is_some()
-        {
+        let is_module_type =
+            matches!(spec.doc.group, CommandGroup::Type(kind) if kind.module().is_some());
+        if is_module_type || spec.doc.group == CommandGroup::Search {
             theirs.push(name.clone());
             let row = format!("| `{}` | {} |", name.to_uppercase(), spec.doc.summary);
-            groups.entry(kind.info().group).or_default().0.push(row);
+            groups.entry(spec.doc.group.name()).or_default().0.push(row);
         }
     }
     let mut page = String::from(

@@ -8,7 +8,7 @@ use super::argv::{Argv, ArgvBuf, table_index};
 use super::audit::AuditedAction;
 use super::codes;
 use super::command::client::Client;
-use super::command::{Control, NO_MULTI, Run, SELECTS_TABLE, SETS_CACHING, Spec};
+use super::command::{CommandGroup, Control, NO_MULTI, Run, SELECTS_TABLE, SETS_CACHING, Spec};
 use super::error::{CommandError, CommandResult, refusal_text};
 use super::plan::{Plan, plan};
 use super::reply::Reply;
@@ -464,7 +464,7 @@ impl Queue {
                         _ => eventual::NO_TRANSACTION.into(),
                     }))
                 }
-                Some(_) if spec.scope() != Scope::PartitionRead => Queued::Data,
+                Some(_) if !reads_whole_table(spec) => Queued::Data,
                 Some(data) if !is_all_or_nothing && workspace::supports_whole(data.code) => {
                     Queued::Data
                 }
@@ -477,6 +477,12 @@ impl Queue {
         }
         Ok(())
     }
+}
+
+/// Returns whether a program needs a whole table's partitions to answer before it can run a command. For example,
+/// `DBSIZE` needs their counts, and `FT.CREATE` needs their definitions.
+pub fn reads_whole_table(spec: &Spec) -> bool {
+    spec.scope() == Scope::PartitionRead || spec.doc.group == CommandGroup::Search
 }
 
 /// Returns whether a command makes its transaction abort if any of its commands fails.

@@ -69,7 +69,14 @@ pub(crate) const UNSUPPORTED: &[(&str, &str)] = &[
 
 /// Rows of glob patterns for the commands of the modules that Redis 8 includes, and the advice.
 const MODULES: &[(&str, &str)] = &[
-    ("ft.*", "keep search indexes in Redis, or maintain an index in a sorted set"),
+    ("ft.hybrid", "filter a KNN query of FT.SEARCH, or merge two searches in the application"),
+    ("ft.sug*", "use a prefix query, such as FT.SEARCH index word*"),
+    ("ft.spellcheck ft.dict*", "use fuzzy terms, such as %word%"),
+    ("ft.syn*", "list the synonyms in the query, as in (car|automobile)"),
+    ("ft.tagvals", "use FT.AGGREGATE with GROUPBY"),
+    ("ft.config", "pass DIALECT and TIMEOUT with each query"),
+    ("ft.drop", "use FT.DROPINDEX"),
+    ("ft.*", "use FT.SEARCH, FT.AGGREGATE and FT.INFO"),
     ("ts.*", "use a stream or a sorted set instead of a time series"),
     (
         "cf.* cms.* topk.* tdigest.*",

@@ -13,6 +13,7 @@
 
 mod direct;
 mod replay;
+mod search;
 mod several;
 mod states;
 mod whole;
@@ -49,6 +50,7 @@ const EVENTUAL: CommandError = CommandError::new(
 pub(crate) fn supports_whole(code: OpCode) -> bool {
     use codes::{DBSIZE, FLUSHALL, FLUSHDB, KEYS, RANDOMKEY, SCAN, SWAPDB};
     matches!(code, DBSIZE | FLUSHALL | FLUSHDB | KEYS | RANDOMKEY | SCAN | SWAPDB)
+        || crate::search::runs_in_programs(code)
 }
 
 /// The reason why a script run must abort.
@@ -85,6 +87,10 @@ pub struct Workspace {
     adds_data: bool,
     emptied: [bool; TABLES],
     swaps: Option<Swaps>,
+    /// The definitions of search indexes that the run has changed, by table.
+    definitions: BTreeMap<TableIndex, Vec<u8>>,
+    /// See [`Workspace::take_searched_prefixes`].
+    searched_prefixes: Vec<serde_bytes::ByteBuf>,
     replay: ReplayTime,
     /// Set if replicas will apply the effects in steps.
     steps: Option<Box<replay::EffectSteps>>,
@@ -111,6 +117,8 @@ impl Workspace {
             adds_data: false,
             emptied: [false; TABLES],
             swaps: None,
+            definitions: BTreeMap::new(),
+            searched_prefixes: Vec::new(),
             replay: ReplayTime::default(),
             steps: None,
             bytes_max,
@@ -137,6 +145,7 @@ impl Workspace {
     pub fn begin(&mut self, seed: u64, ignores_memory: bool) {
         self.overlay.tables.seed(seed);
         self.rng_state = seed;
+        self.searched_prefixes.clear();
         self.kind = ignores_memory.then_some(codes::EFFECT);
     }
 
@@ -404,6 +413,13 @@ impl Workspace {
         emptied.map(|table| self.swaps().table(table))
     }
 
+    /// Returns the definitions of search indexes that the run has changed, with their tables in the key source.
+    pub fn definitions(&self) -> impl Iterator<Item = (TableIndex, &[u8])> {
+        self.definitions
+            .iter()
+            .map(|(table, definitions)| (self.swaps().table(*table), &definitions[..]))
+    }
+
     /// Moves the value of each key that the run may have written out of the workspace and passes it
     /// to `take`, under its name in the key source. The caller keeps the values so that later
     /// scripts see these uncommitted writes.
@@ -430,6 +446,7 @@ impl Workspace {
         let is_unusual = !self.replaced.is_empty()
             || !self.unlogged.is_empty()
             || self.swaps.is_some()
+            || !self.definitions.is_empty()
             || self.steps.is_some();
         if buffers > RETAINED_BYTES_MAX || is_unusual {
             return *self = self.fork();

@@ -85,7 +85,7 @@ pub use sha::Sha;
 use std::time::Duration;
 
 /// The Redis version reported to clients and scripts, which choose features by it.
-pub const REDIS_VERSION: &str = "7.4.7";
+pub const REDIS_VERSION: &str = "8.8.0";
 
 /// A signal from the host to abort the run. The host records the reason itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

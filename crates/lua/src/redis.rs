@@ -42,7 +42,7 @@ pub(super) fn install_common(lua: &mut Stack<'_>) {
     lua.define(&[("log", log)]);
     define_numbers(lua, &[("LOG_DEBUG", 0), ("LOG_VERBOSE", 1)]);
     define_numbers(lua, &[("LOG_NOTICE", 2), ("LOG_WARNING", 3)]);
-    define_numbers(lua, &[("REDIS_VERSION_NUM", 0x07_04_07)]);
+    define_numbers(lua, &[("REDIS_VERSION_NUM", 0x08_08_00)]);
     lua.define_text("REDIS_VERSION", REDIS_VERSION);
 }
 

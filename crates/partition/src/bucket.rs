@@ -27,6 +27,7 @@ mod comparison;
 mod eviction;
 mod failback;
 mod in_place;
+mod indexing;
 mod leadership;
 mod long_commit;
 mod long_script;
@@ -194,6 +195,7 @@ pub struct Bucket<M> {
     pub eventual: EventualReplicas,
     /// The splits and merges.
     pub succession: Succession,
+    indexing: indexing::Indexing,
     /// The monotonic time in ms at which the `CLIENT PAUSE` of each paused node ends.
     pauses: BTreeMap<NodeId, u64>,
     node: NodeId,
@@ -229,6 +231,7 @@ impl<M: StateMachine> Bucket<M> {
             participation: Participation::default(),
             eventual: EventualReplicas::default(),
             succession: Succession::default(),
+            indexing: Default::default(),
             pauses: BTreeMap::new(),
             liveness: Liveness::new(topology),
             node,
@@ -442,6 +445,7 @@ impl<M: StateMachine> Bucket<M> {
     /// Runs ready cycles until no partition has pending work. The number of cycles is limited so
     /// that other messages are not starved; remaining work continues in the next flush.
     pub fn flush(&mut self, now: Now, out: &mut Outbox) {
+        self.indexing.run(&mut self.partitions, now);
         if self.memory.has_caches() {
             self.memory.evict(&mut self.partitions, now);
         }
@@ -551,7 +555,8 @@ impl<M: StateMachine> Bucket<M> {
         }
         self.leaders.campaign_if_leaderless(&mut self.partitions, now);
         self.partitions.needs_raft_ticks = false;
-        let mut needs_ticks = false;
+        // Each tick is followed by a flush, which continues the work on the indexes.
+        let mut needs_ticks = self.indexing.has_work();
         for id in self.partitions.active_ids() {
             let partition = self.partitions.listed(id);
             let Some(pipeline) = partition.pipeline_mut() else { continue };
@@ -590,6 +595,7 @@ impl<M: StateMachine> Bucket<M> {
             partition.local.replica.tables_mut().accesses.track(self.memory.tracked());
             self.maintenance.visit(partition, self.memory.is_full(), now, out);
         }
+        self.indexing.tick(&self.partitions);
         self.compare(now, out);
         self.change_members();
         self.tick_succession(now, out);

@@ -215,6 +215,7 @@ impl<M: StateMachine> Restorer<M> {
         }
         let understood = match kind {
             BlockKind::Head => self.on_head(content),
+            BlockKind::Definitions => return self.wrong("a block of a backup"),
             BlockKind::End => self.on_end(content),
             BlockKind::Items => self.on_items(content),
             BlockKind::Page => self.on_page(content),

@@ -295,9 +295,13 @@ impl CallList {
             resp3: place.resp3,
             hash,
         };
-        // An ordinary command has already passed the ACL check in its Session.
-        let restrictions =
-            if call.kind == CallKind::Command { &[] } else { &self.restrictions[..] };
+        // An ordinary command has already passed the ACL check in its Session, but the keys of a search depend on its
+        // index.
+        let is_search =
+            || spec::find(args).is_some_and(|spec| spec.doc.group == spec::CommandGroup::Search);
+        let is_checked =
+            call.kind == CallKind::Command && (self.restrictions.is_empty() || !is_search());
+        let restrictions = if is_checked { &[] } else { &self.restrictions[..] };
         [&call.head(), function, b"", restrictions].iter().for_each(|arg| self.ops.push_arg(arg));
         self.ops.push(head, args.from(0));
     }

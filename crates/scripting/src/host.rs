@@ -247,6 +247,18 @@ impl<'a> ScriptHost<'a> {
         }
     }
 
+    /// Replaces the reply that begins at `begun`, if it comes from an index over keys that the user may not read.
+    fn check_search(&mut self, rights: &Rights, spec: &Spec, begun: usize, out: &mut Vec<u8>) {
+        let prefixes = self.workspace.take_searched_prefixes();
+        if !prefixes.is_empty()
+            && let Err(denial) = rights.check_search(spec, &prefixes)
+        {
+            self.log_notice(Notice::Denied(denial.reason, &denial.object));
+            out.truncate(begun);
+            Reply::new(out, false).error(&denial.error(b""));
+        }
+    }
+
     /// Records a `redis.log` line or an ACL denial, unless the run has already recorded `LINES_MAX`
     /// of them.
     fn log_notice(&mut self, notice: Notice<'_>) {
@@ -276,6 +288,9 @@ impl<'a> ScriptHost<'a> {
                 let executed = self.workspace.execute(spec, argv, &self.place, self.source, out);
                 if let Some(since) = since {
                     self.workspace.record_time(self.context.elapsed().saturating_sub(since));
+                }
+                if let Some(rights) = self.rights {
+                    self.check_search(rights, spec, begun, out);
                 }
                 self.retry_reason =
                     (executed == Err(AbortReason::MissingKey)).then_some(RetryReason::MissingKeys);

@@ -68,6 +68,8 @@ pub(super) struct LockedKeys {
     table_replies: BTreeMap<Vec<u8>, Vec<u8>>,
     pending_table_reads: BTreeMap<PartitionId, Batch>,
     emptied: [bool; TABLES],
+    /// The definitions of search indexes that the completed calls have changed.
+    definitions: BTreeMap<TableIndex, Vec<u8>>,
     /// The swaps of tables by the completed calls. The keys keep the names under which they were
     /// locked.
     pub(super) swaps: Swaps,
@@ -107,6 +109,8 @@ struct LockedKey {
     name: Vec<u8>,
     timestamp: Millis,
     was_there: bool,
+    /// Whether a completed call may have written the key.
+    is_written: bool,
     /// The key's expiry time when it was read.
     old_expiry: Option<Millis>,
     value: Option<HeldValue>,
@@ -132,6 +136,7 @@ impl LockedKeys {
             table_replies: BTreeMap::new(),
             pending_table_reads: BTreeMap::new(),
             emptied: [false; TABLES],
+            definitions: BTreeMap::new(),
             swaps: Swaps::default(),
             missing: BTreeMap::new(),
             latest: Millis(0),
@@ -275,11 +280,15 @@ impl LockedKeys {
         for table in workspace.emptied().filter(|_| !is_guessing).map(|table| swaps.table(table)) {
             self.emptied[table.index()] = true;
             self.keys.iter_mut().filter(|key| key.table == table).for_each(|key| key.value = None);
+            self.definitions.remove(&table);
         }
+        let changed = workspace.definitions().filter(|_| !is_guessing);
+        self.definitions
+            .extend(changed.map(|(table, definitions)| (swaps.table(table), definitions.to_vec())));
         workspace.take_written(|key, held| {
             let Some(at) = self.find(swaps.key(key)) else { return };
             if !is_guessing {
-                self.keys[at].value = held;
+                (self.keys[at].value, self.keys[at].is_written) = (held, true);
             } else if self.keys[at].guess.replace(held).is_none() {
                 self.guessed.push(at);
             }
@@ -352,6 +361,7 @@ impl LockedKeys {
             name,
             timestamp,
             was_there: false,
+            is_written: false,
             old_expiry: None,
             value: None,
             guess: None,
@@ -447,9 +457,16 @@ impl KeySource for LockedKeySource<'_, '_> {
             let timestamp = if self.0.is_held { Millis(0) } else { self.0.timestamp(place) };
             let live = key.latest().filter(|held| held.expires.is_none_or(|at| at > timestamp));
             let holds = live.map(|held| held.value.borrow().encoding().value_type());
-            (key.name.clone(), KeyChange { was_there: key.was_there, holds })
+            (
+                key.name.clone(),
+                KeyChange { was_there: key.was_there, holds, is_written: key.is_written },
+            )
         });
-        TableChanges { is_emptied: self.0.emptied[table.index()], keys: keys.collect() }
+        TableChanges {
+            is_emptied: self.0.emptied[table.index()],
+            keys: keys.collect(),
+            definitions: self.0.definitions.get(&table).cloned(),
+        }
     }
 }
 

@@ -23,7 +23,7 @@ use super::job::Job;
 use crate::script::Script;
 use quorate_base::ids::{PartitionId, TableIndex};
 use quorate_batch::encoded_ops::EncodedOps;
-use quorate_batch::machine::{Scope, StateMachine};
+use quorate_batch::machine::StateMachine;
 use quorate_batch::{Batch, Op, OpHead, Replies};
 use quorate_commands::argv::{Argv, ArgvBuf};
 use quorate_commands::client::Client;
@@ -131,7 +131,7 @@ impl Transaction {
     pub fn names_keys(&self) -> bool {
         self.calls.ops().iter().all(|call| {
             ScriptCall::command(&call)
-                .is_some_and(|(spec, ..)| spec.scope() != Scope::PartitionRead)
+                .is_some_and(|(spec, ..)| !quorate_commands::transaction::reads_whole_table(spec))
         })
     }
 

@@ -1,7 +1,7 @@
 //! The backup image format: the *items* (keys with their values) of one partition as a byte stream.
 //!
 //! ```text
-//! | "QRBK" | version | watermark, if eventual | items, pages | .. | end |    blocks, as in `pages`
+//! | "QRBK" | version | watermark, if eventual | index definitions | items, pages | .. | end |    blocks, as in `pages`
 //! ```
 //!
 //! Large values continue in *pages*. The *watermark* records which writes an eventually consistent
@@ -16,6 +16,8 @@ use super::pages::{
     BLOCK_BYTES, BLOCK_BYTES_MAX, BlockKind, PagedItem, PagesReader, checksum, read_value,
 };
 use quorate_base::error::Damaged;
+use quorate_base::ids::{TABLES, TableIndex};
+use serde_bytes::ByteBuf;
 
 const MAGIC: [u8; 4] = *b"QRBK";
 const VERSION: u8 = 1;
@@ -40,13 +42,15 @@ pub struct ImageReader {
     /// The watermark, if the image is from a replica of eventual tables and the watermark block has
     /// been read.
     pub watermark: Option<ImageWatermark>,
+    /// The definitions of the search indexes of each table that has any.
+    definitions: Vec<(TableIndex, ByteBuf)>,
 }
 
 impl ImageReader {
     /// Creates a reader for an image whose prefix has already been consumed.
     pub fn after_prefix() -> ImageReader {
         let pages = PagesReader::new(KeyHasher::unseeded());
-        ImageReader { pages, items: 0, ended: false, watermark: None }
+        ImageReader { pages, items: 0, ended: false, watermark: None, definitions: Vec::new() }
     }
 
     /// Creates a reader from an image's prefix.
@@ -109,6 +113,10 @@ impl ImageReader {
             }
             Some(BlockKind::Watermark) => {
                 self.watermark = Some(read_value(content)?);
+                Ok(())
+            }
+            Some(BlockKind::Definitions) if self.definitions.len() < TABLES => {
+                self.definitions.push(read_value(content)?);
                 Ok(())
             }
             Some(BlockKind::End) => {
@@ -206,6 +214,11 @@ impl ImageStream {
     /// has been decoded.
     pub fn watermark(&self) -> Option<&ImageWatermark> {
         self.reader.as_ref()?.watermark.as_ref()
+    }
+
+    /// Returns the definitions of the search indexes of each table that has any. They precede the items.
+    pub fn index_definitions(&self) -> &[(TableIndex, ByteBuf)] {
+        self.reader.as_ref().map_or(&[], |reader| &reader.definitions)
     }
 
     /// Returns whether the end block has been decoded.

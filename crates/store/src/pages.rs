@@ -103,6 +103,8 @@ pub enum BlockKind {
     Receipts = 10,
     /// A receipt or a fence of a proxy.
     ProxyReceipts = 11,
+    /// The definitions of one table's search indexes, in a backup.
+    Definitions = 12,
 }
 
 impl BlockKind {
@@ -120,6 +122,7 @@ impl BlockKind {
             BlockKind::Staged,
             BlockKind::Receipts,
             BlockKind::ProxyReceipts,
+            BlockKind::Definitions,
         ];
         kinds.into_iter().find(|kind| *kind as u8 == byte)
     }

@@ -38,12 +38,14 @@
 //!   the segment grows beyond 1024 cells instead. Keys with identical hashes only make lookups
 //!   slow. The hash seed keeps clients from crafting such keys.
 //!
-//! A table supports [scans](scanning) and [point-in-time copies](copying) while writes continue.
+//! A table supports [scans](scanning) and [point-in-time copies](copying) while writes continue. It
+//! reports every change to its [hook].
 
 mod blocks;
 mod cell;
 mod copying;
 mod directory;
+mod hook;
 mod scanning;
 mod segment;
 
@@ -57,6 +59,7 @@ use cell::Cell;
 pub use copying::CopyPurpose;
 use copying::TableCopy;
 use directory::Directory;
+pub use hook::ChangeHook;
 use quorate_base::ids::Millis;
 use quorate_base::slots::SLOTS;
 pub use scanning::{CURSOR_BITS, TableCursor};
@@ -158,6 +161,11 @@ pub(crate) struct Table {
     /// The current copy epoch, one bit per purpose. A segment whose bit matches needs no copying.
     /// All segments match while no copy for that purpose is in progress.
     epochs: u8,
+    hook: Option<Box<dyn ChangeHook>>,
+    /// The memory usage of the hook when it was set, in bytes.
+    hook_bytes: usize,
+    /// Whether there is a copy or a hook. One flag for both keeps other writes at one check.
+    is_observed: bool,
 }
 
 impl Default for Table {
@@ -196,7 +204,7 @@ impl Table {
         self.total.expiring_bytes
     }
 
-    /// Returns the memory usage in bytes of the items, cells, segments and directory.
+    /// Returns the memory usage in bytes of the items, cells, segments, directory and hook.
     #[inline]
     pub(crate) fn bytes(&self) -> usize {
         size_of::<Table>()
@@ -205,6 +213,7 @@ impl Table {
             + self.segments.capacity() * (size_of::<Segment>() + size_of::<Totals>())
             + self.slots.entries.capacity() * size_of::<u32>()
             + self.nested_bytes
+            + self.hook_bytes
     }
 
     /// Returns the slot directory's entry for a slot.
@@ -322,10 +331,11 @@ impl Table {
         self.len += 1;
         self.recount(segment, Totals::default(), Totals::of(item.as_ref()));
         let cell = self.segments[segment].insert(Cell::new(hash as u16, item));
-        if !self.copies.is_empty() {
-            self.exclude_from_copies(segment, cell);
+        let place = CellPosition { segment: segment as u32, cell: cell as u32 };
+        if self.is_observed {
+            self.report_insertion(place);
         }
-        CellPosition { segment: segment as u32, cell: cell as u32 }
+        place
     }
 
     /// Removes and returns the item at `place`. This invalidates all positions.
@@ -346,6 +356,10 @@ impl Table {
     /// collections are passed to `hand_over` instead of being freed. Returns `false` once no
     /// segments remain.
     pub(crate) fn shrink(&mut self, mut hand_over: impl FnMut(Box<Large>)) -> bool {
+        if self.hook.as_mut().is_some_and(|hook| hook.free_some()) {
+            return true;
+        }
+        self.replace_hook(None);
         let Some(segment) = self.segments.pop() else { return false };
         self.cells -= segment.capacity();
         for mut cell in segment.into_cells() {
@@ -358,11 +372,11 @@ impl Table {
         true
     }
 
-    /// Preserves the item for any copies in progress. Must be called before an item is modified.
+    /// Preserves the item for any copies in progress, and calls the hook. Must be called before an item is modified.
     #[inline]
     fn about_to_change(&mut self, place: CellPosition) {
-        if !self.copies.is_empty() {
-            self.copy_before_write(place.segment as usize, place.cell as usize);
+        if self.is_observed {
+            self.report_change(place);
         }
     }
 

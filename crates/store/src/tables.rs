@@ -21,6 +21,7 @@
 mod accesses;
 mod backup;
 mod collections;
+pub(crate) mod definitions;
 pub mod eventual;
 mod expiry;
 mod garbage;
@@ -604,9 +605,12 @@ impl Tables {
         }
         self.undo.swapped(one, other);
         self.keyspace.swap(one, other);
+        let [first, second] = [one, other].map(|table| self.index_definitions(table).to_vec());
+        self.set_index_definitions(one, &second);
+        self.set_index_definitions(other, &first);
     }
 
-    /// Removes all keys of the table.
+    /// Removes all keys of the table, and the definitions of its indexes.
     pub fn clear(&mut self, table: TableIndex) {
         assert!(self.access == Access::Write, "a read-only operation must not write");
         for hash in self.observers.watches.watched(table) {
@@ -619,6 +623,7 @@ impl Tables {
             true => self.keyspace.exchange_cleared(table, self.undo.cleared(table)),
             false => self.keyspace.clear(table),
         }
+        self.set_index_definitions(table, &[]);
     }
 
     /// Removes all keys of all tables. This is the only way to clear an eventual table.
@@ -868,7 +873,11 @@ impl Tables {
             watermark: copy.progress.watermark().clone(),
             rules: copy.rules.to_vec(),
         });
-        self.backups.begin(&mut self.keyspace, name, skipped, watermark)
+        let definitions = self.encode_definitions(|table| match skipped.contains(table) {
+            true => &[],
+            false => self.index_definitions(table),
+        });
+        self.backups.begin(&mut self.keyspace, name, skipped, watermark, &definitions)
     }
 }
 

@@ -22,6 +22,7 @@ mod fence;
 mod follow;
 mod functions;
 mod import;
+mod indexes;
 mod load;
 mod membership;
 mod merge;

@@ -76,6 +76,12 @@ impl Recorder<'_> {
         }
         let took = begun.elapsed();
         let class = match spec.is_exec() || spec.data().is_some() {
+            true if spec
+                .data()
+                .is_some_and(|data| data.split == quorate_commands::spec::Split::Search) =>
+            {
+                CommandClass::Search
+            }
             true => CommandClass::Transaction,
             false if spec.callee().is_some() => CommandClass::Script,
             false => CommandClass::Other,

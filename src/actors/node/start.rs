@@ -152,7 +152,7 @@ pub async fn start(
     let lua_seed = random().map_err(|error| Error::Io("seeding Lua's hash".into(), error))?;
     let lua_seed = u64::from_le_bytes(lua_seed);
     let setup = setup(&config, env, lua_seed, &users, credentials.clone(), shutdown);
-    setup.slot_map.assign(&map.schema, map.closed_tables());
+    setup.slot_map.assign(&map.schema, map.closed_tables(), map.version.max(setup.ungated_version));
     let disk_monitor = metrics::DiskMonitor::start(
         &layout.files,
         config.data_dir(id),
@@ -410,6 +410,7 @@ fn setup(
         shutdown,
         credentials,
         is_protected: config.security.is_on(),
+        ungated_version: if maps::is_stored(config) { version::OLDEST } else { env.newest_version },
         limits: config.limits,
         settings: users.settings(),
         clock: env.clock,

@@ -138,6 +138,7 @@ impl Session {
                 let Some(spec) = spec::find(argv) else { unreachable!("the command was planned") };
                 let (table, resp3, parts) = (client.table, client.resp3, work.parts.len());
                 drop(work);
+                self.worker.statistics.counters.borrow_mut().transactions += 1;
                 let command =
                     KeyedRequest::Command { spec, args: argv.into(), table, resp3, layout: None };
                 reply.raw(&self.executor.commit(command, parts).await?);
@@ -159,6 +160,7 @@ impl Session {
                 Box::pin(self.run_scans(&mut run)).await?;
                 run.scans.remove(0).finish(&mut reply);
             }
+            Plan::Search => Box::pin(self.search(argv, out)).await?,
             Plan::Session(run) => {
                 session::run(run, client, &self.worker.node.stats(), argv, &mut reply);
                 self.output.set_resp3(client.resp3);

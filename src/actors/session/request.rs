@@ -349,8 +349,7 @@ fn plan_other(
             }
         }
         Plan::Scan(scan) => Some(Next::Run(Barrier::Scan(scan))),
-
-        plan @ (Plan::MultiPartition { .. } | Plan::FanOut { .. }) => {
+        plan @ (Plan::MultiPartition { .. } | Plan::FanOut { .. } | Plan::Search) => {
             Some(Next::Run(Barrier::Plan(plan, argv.into())))
         }
         plan => plan_local(plan, spec, argv, state, worker, executor),

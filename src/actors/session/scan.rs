@@ -33,14 +33,18 @@ impl Session {
         Ok(if self.mute { Vec::new() } else { pages })
     }
 
+    /// Returns a number that differs from those of all other requests, and that clients cannot predict.
+    pub(super) fn random(&mut self) -> u64 {
+        self.draws += 1;
+        let micros = self.worker.clock.micros(tokio::time::Instant::now());
+        let seed = [self.worker.setup.lua_seed, micros, self.state.client.id, self.draws]
+            .map(u64::to_le_bytes);
+        self.worker.setup.hasher.digest(seed.as_flattened())
+    }
+
     /// Runs the steps of cluster scans. Other clients are served between steps.
     pub(super) async fn run_scans(&mut self, run: &mut ScanRun) -> io::Result<()> {
-        let now = self.worker.node.stats().now.0;
-        for scan in &mut run.scans {
-            self.scans += 1;
-            let seed = [now, self.state.client.id, self.scans].map(u64::to_le_bytes);
-            scan.seed(self.worker.setup.hasher.digest(seed.as_flattened()));
-        }
+        run.scans.iter_mut().for_each(|scan| scan.seed(self.random()));
         loop {
             let (parts, recorder) = (run.parts(), self.state.recorder(false));
             if parts.is_empty() {

@@ -65,6 +65,9 @@ pub struct WorkerSetup {
     /// Whether the configuration enables any security setting. If so, HTTP requests need
     /// credentials even if the default user has no password.
     pub is_protected: bool,
+    /// The version whose commands are available without an upgrade being finalized. A cluster that stores nothing
+    /// cannot record one, and has no files that an older release must be able to read.
+    pub ungated_version: u32,
 }
 
 impl WorkerSetup {

@@ -8,6 +8,7 @@
 mod assets;
 mod browser;
 mod connection;
+mod indexes;
 mod prompt;
 
 pub(super) use self::connection::SessionPermits;
@@ -65,6 +66,7 @@ pub(super) fn routes() -> Vec<(&'static str, MethodRouter<HttpState>)> {
         ("/api/workload", get(workload)),
         ("/api/keys", get(browser::list)),
         ("/api/key", get(browser::show)),
+        ("/api/indexes", get(indexes::list)),
         ("/api/command", post(prompt::run)),
     ]
 }

@@ -456,3 +456,22 @@ fn restore_checks_the_largest_eventual_value_before_it_deletes() {
         assert_eq!(cluster.call(1, "KEYS *"), r#"["live"]"#);
     });
 }
+
+#[test]
+fn restore_recreates_search_indexes_and_their_aliases() {
+    setup().run(|cluster| {
+        let (_dir, path) = backup_path();
+        super::search::add_books(cluster, 10);
+        let definitions = ["FT.CREATE books SCHEMA year NUMERIC", "FT.ALIASADD library books"];
+        assert_eq!(cluster.connect(1).pipeline(&definitions), ["OK"; 2]);
+        cluster.admin(&format!("backup {path}"));
+        start_afresh(cluster, &[1], "partitions: 2");
+        for (table, options) in [(0, ""), (5, " --db 0 --map-db 0:5")] {
+            cluster.admin(&format!("restore {path}{options}"));
+            assert_eq!(
+                cluster.connect_to_table(1, table).call("FT.SEARCH library * LIMIT 0 0"),
+                "[10]"
+            );
+        }
+    });
+}

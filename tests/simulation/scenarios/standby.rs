@@ -1353,3 +1353,44 @@ fn proxy_does_not_repeat_a_write_after_an_unplanned_promotion() {
         assert_eq!(client.call("GET n"), "\"1\"");
     });
 }
+
+#[test]
+fn standby_has_the_search_indexes_of_its_primary() {
+    Setup::new().with(ARCHIVE).with("partitions: 3").run(|cluster| {
+        let primary = Site::first(cluster);
+        super::search::add_books(cluster, 10);
+        assert_eq!(primary.call("FT.CREATE books SCHEMA year NUMERIC"), "OK");
+        let standby = Site::start(cluster, &[4], &[STANDBY, "partitions: 2"]);
+        let reads = [
+            "FT._LIST",
+            "FT.SEARCH library * NOCONTENT",
+            "DBSIZE",
+            "SELECT 1",
+            "FT._LIST",
+            "FT.SEARCH books * LIMIT 0 0",
+        ];
+        for changes in [
+            &["FT.ALIASADD library books"][..],
+            &["FT.CREATE old FILTER @year<4 SCHEMA year NUMERIC", "FT.DROPINDEX old DD"],
+            &[
+                "SWAPDB 0 1",
+                "MULTI",
+                "FT.CREATE library SCHEMA year NUMERIC",
+                "HSET a year 1",
+                "DBSIZE",
+                "EXEC",
+            ],
+            &["SELECT 1", "FLUSHDB"],
+        ] {
+            let replies = primary.connect().pipeline(changes);
+            assert!(!replies.concat().contains('-'), "{replies:?}");
+            standby.catch_up(&primary);
+            assert_eq!(
+                standby.connect().pipeline(&reads),
+                primary.connect().pipeline(&reads),
+                "after {changes:?}"
+            );
+        }
+        assert_eq!(standby.call("FT.SEARCH library * NOCONTENT"), r#"[1 "a"]"#);
+    });
+}

@@ -300,7 +300,7 @@ fn table_with_keys_changes_its_settings_but_not_its_partitions() {
         edit_file(cluster, tables);
         cluster.admin_fails("apply", "table 2 has keys in the partitions of table 0");
         edit_file(cluster, "tables: [{ index: 1, replicas: 1, durability: none }]");
-        let reason = "table 1 has keys, and the file needs it in another storage class";
+        let reason = "table 1 has keys or indexes, and the file needs it in another storage class";
         cluster.admin_fails("apply", reason);
 
         let tables = "tables: [{ index: 1, durability: sync }]";

@@ -147,3 +147,24 @@ fn finalized_cluster_refuses_an_old_release_with_an_empty_disk() {
         assert_intact(cluster, NEW);
     });
 }
+
+#[test]
+fn search_waits_for_the_upgrade_to_be_finalized() {
+    few_partitions().unstarted().run(|cluster| {
+        (1..=3)
+            .for_each(|id| cluster.machine(id).set_release(quorate_cluster::version::SEARCH - 1));
+        cluster.start_all();
+        for id in 1..=3 {
+            restart(cluster, id, NEWEST);
+            wait_healthy(cluster);
+        }
+        let create = "FT.CREATE books SCHEMA year NUMERIC";
+        for reply in [cluster.call(1, create), cluster.connect(2).exec(&[create])] {
+            assert!(reply.contains("admin upgrade finalize"), "{reply}");
+        }
+        cluster.admin("upgrade finalize");
+        cluster.wait_for("the index is created", TIMEOUT, || {
+            (cluster.call(1, create) == "OK").then_some(())
+        });
+    });
+}

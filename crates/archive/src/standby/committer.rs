@@ -263,9 +263,9 @@ impl<'a> Committer<'a> {
             if !self.is_ahead() {
                 self.pending.push_op(&change);
                 self.heavy = (self.heavy.0 + usize::from(time.is_some()), self.heavy.1.or(time));
-                if let Some(range) = RangeChange::read(&change).filter(|range| {
-                    range.slots != SlotRange::ALL && range.action != RangeAction::Purge
-                }) {
+                if let Some(range) = RangeChange::read(&change)
+                    .filter(|range| range.slots != SlotRange::ALL && range.action.visits_keys())
+                {
                     for table in range.tables {
                         self.range_bytes += self.count_keys(table).await?
                             * KEY_BYTES

@@ -555,10 +555,12 @@ impl<'a> Follower<'a> {
                 }
             }
         }
-        self.shadows.0.insert(
-            id,
-            Shadow::new(restorer.finish().map_err(damaged)?, *index, chain.slots, tables),
-        );
+        let (replica, own, mut definitions) =
+            (restorer.finish().map_err(damaged)?, tables.unwrap_or_default(), Batch::new());
+        own.iter()
+            .for_each(|table| RangeChange::define(replica.tables(), table).push(&mut definitions));
+        self.committer.add(&confine(definitions, chain.slots, own)).await?;
+        self.shadows.0.insert(id, Shadow::new(replica, *index, chain.slots, tables));
         Ok(())
     }
 

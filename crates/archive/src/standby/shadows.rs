@@ -137,7 +137,7 @@ pub(super) fn confine(journal: Batch, own: SlotRange, tables: TableSet) -> Batch
         };
         range.tables.retain(|table| tables.contains(*table));
         let Some(slots) = range.slots.intersection(own) else { continue };
-        let is_divided = slots != SlotRange::ALL && range.action != RangeAction::Purge;
+        let is_divided = slots != SlotRange::ALL && range.action.visits_keys();
         for part in slots.cut(
             (0..SLOTS)
                 .step_by(RANGE_SLOTS)
@@ -150,10 +150,10 @@ pub(super) fn confine(journal: Batch, own: SlotRange, tables: TableSet) -> Batch
     changes
 }
 
-/// Returns whether a change can add keys only to these tables.
+/// Returns whether a change can add keys or indexes only to these tables.
 fn is_within(change: &Op<'_>, tables: TableSet) -> bool {
     let mut is_within = RangeChange::read(change).is_none_or(|range| {
-        range.action != RangeAction::Swap
+        !matches!(range.action, RangeAction::Swap | RangeAction::Define)
             || range.tables.iter().all(|table| tables.contains(*table))
     });
     visit_keys(change, &mut |table, _| is_within &= tables.contains(table));

@@ -463,7 +463,7 @@ fn every_write_command_is_generated() {
         let needs_template = spec.access() == Access::Write
             && spec.data().is_some()
             && spec.flags & BLOCKING == 0
-            && spec.doc.group != CommandGroup::Cluster
+            && ![CommandGroup::Cluster, CommandGroup::Search].contains(&spec.doc.group)
             && !exempt.contains(&spec.name);
         assert!(!needs_template || templates.iter().any(|line| line.starts_with(&name)), "{name}");
     }

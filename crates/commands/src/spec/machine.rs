@@ -8,7 +8,7 @@ use crate::command::{
 use crate::error::refusal_text;
 use crate::events::{self, default_event};
 use crate::reply::Reply;
-use crate::{codes, eventual, sort, waits};
+use crate::{codes, eventual, search, sort, waits};
 use quorate_base::ids::{Millis, TableIndex};
 use quorate_batch::machine::{
     Administration, Answered, Blocking, CommittedWrite, Costs, Eventual, Quorum, Scope,
@@ -199,6 +199,10 @@ impl Administration for Redis {
         (op.head.code == codes::REPLAY).then(|| super::standby::replayed_changes(op))
     }
 
+    fn maintain_indexes(tables: &mut Tables, table: TableIndex, now: u64, is_time: bool) -> bool {
+        quorate_search::maintain(tables, table, now, is_time)
+    }
+
     fn record(change: CommittedWrite<'_>, tables: &mut Tables, now: Millis, journal: &mut Batch) {
         super::standby::record(change, tables, now, journal)
     }
@@ -229,6 +233,7 @@ impl Eventual for Redis {
 impl Blocking for Redis {
     fn is_hint(op: &Op<'_>, reply: &[u8]) -> bool {
         op.head.code == codes::WAIT_IN_QUEUE && waits::is_hint(op.args.get(1), reply)
+            || op.head.code == search::READ && search::is_unfinished(reply)
     }
 
     #[inline]

@@ -8,12 +8,14 @@
 //!
 //! The first argument of a change has the time, and whether the primary had a hold itself. Within a
 //! slot range, `CLEAR` flushes tables (Redis databases), `SWAP` exchanges two, and `PURGE` deletes
-//! their expired keys. Sizes are in bytes:
+//! their expired keys. `DEFINE` replaces the definitions of a table's search indexes, and `EMPTY` deletes the documents
+//! of some indexes. Sizes are in bytes:
 //!
 //! ```text
 //! opcode of a command   | time, 8 | hold, 1 |  the command's arguments ..
 //! EXPIRE, EVICT         | time, 8 | hold, 1 |  key | only if it has an expiry, 1
 //! CLEAR, SWAP, PURGE    | time, 8 | hold, 1 |  tables, 1 each | first slot, 2 | last slot, 2
+//! DEFINE, EMPTY         | time, 8 | hold, 1 |  table, 1       | first slot, 2 | last slot, 2 | definitions
 //! ```
 
 use super::{Redis, by_code, effects, lookup, traits_of};
@@ -29,6 +31,7 @@ use quorate_base::slots::SlotRange;
 use quorate_batch::encoded_ops::EncodedOps;
 use quorate_batch::machine::{Answered, CommittedWrite, StateMachine, Transactional};
 use quorate_batch::{Batch, Layout, Op, OpCode, OpHead};
+use quorate_search::catalog::IndexCatalog;
 use quorate_store::key_state::KeyState;
 use quorate_store::pages::PagedItem;
 use quorate_store::tables::{Access, ClientAccess, Expires, KeyHasher, Tables};
@@ -45,10 +48,12 @@ pub(super) const OPERATIONS: &[Spec] = &[
 /// The pseudo-opcodes of the changes that are no commands.
 const EXPIRE: OpCode = OpCode(u16::MAX - 1);
 const EVICT: OpCode = OpCode(u16::MAX - 2);
-const RANGE_CODES: [(RangeAction, OpCode); 3] = [
+const RANGE_CODES: [(RangeAction, OpCode); 5] = [
     (RangeAction::Clear, OpCode(u16::MAX - 3)),
     (RangeAction::Swap, OpCode(u16::MAX - 4)),
     (RangeAction::Purge, OpCode(u16::MAX - 5)),
+    (RangeAction::Define, OpCode(u16::MAX - 6)),
+    (RangeAction::Empty, OpCode(u16::MAX - 7)),
 ];
 
 /// The header of a change that must let nothing expire.
@@ -74,6 +79,18 @@ pub enum RangeAction {
     Swap,
     /// Deletes the expired keys, as a first hold does.
     Purge,
+    /// Replaces the definitions of the search indexes, in each partition that has one of the slots. It follows every
+    /// change of the definitions, even a flush, because a change of some slots does not affect them.
+    Define,
+    /// Deletes the documents of search indexes.
+    Empty,
+}
+
+impl RangeAction {
+    /// Returns whether the work grows with the number of keys in the slots.
+    pub fn visits_keys(self) -> bool {
+        !matches!(self, RangeAction::Purge | RangeAction::Define)
+    }
 }
 
 /// A change of all keys in some slots. Each partition of the primary logs a `FLUSHDB` for its own
@@ -87,6 +104,8 @@ pub struct RangeChange {
     /// The slots.
     pub slots: SlotRange,
     header: Header,
+    /// The encoded definitions of search indexes, if the action needs any.
+    definitions: Vec<u8>,
 }
 
 impl RangeChange {
@@ -97,6 +116,15 @@ impl RangeChange {
             tables: tables.into_iter().collect(),
             slots: SlotRange::ALL,
             header: TIMELESS,
+            definitions: Vec::new(),
+        }
+    }
+
+    /// Returns the change that gives a table the definitions that it has in `tables`.
+    pub fn define(tables: &Tables, table: TableIndex) -> RangeChange {
+        RangeChange {
+            definitions: tables.index_definitions(table).to_vec(),
+            ..RangeChange::new(RangeAction::Define, [table])
         }
     }
 
@@ -113,6 +141,7 @@ impl RangeChange {
                 .collect::<Option<_>>()?,
             slots: SlotRange { first: slot(2)?, last: slot(3)? },
             header: args.get(0).try_into().ok()?,
+            definitions: args.get(4).to_vec(),
         })
     }
 
@@ -127,7 +156,9 @@ impl RangeChange {
                 &tables,
                 &self.slots.first.to_le_bytes(),
                 &self.slots.last.to_le_bytes(),
-            ],
+            ]
+            .into_iter()
+            .chain(Some(&self.definitions[..]).filter(|bytes| !bytes.is_empty())),
         );
     }
 
@@ -160,6 +191,20 @@ impl RangeChange {
                 }
             }
             (RangeAction::Swap, _) => {}
+            (RangeAction::Define, all) => {
+                all.iter().for_each(|table| tables.set_index_definitions(*table, &self.definitions))
+            }
+            (RangeAction::Empty, all) => {
+                for (index, table) in IndexCatalog::decode(&self.definitions)
+                    .unwrap_or_default()
+                    .indexes
+                    .iter()
+                    .zip(all)
+                {
+                    // The primary has parsed the same definition.
+                    quorate_search::delete_documents(tables, *table, index, self.slots).ok();
+                }
+            }
         }
     }
 }
@@ -226,6 +271,18 @@ fn record_keyless(
     journal: &mut Batch,
 ) {
     let (was_held, mut reply) = (tables.expiry.is_held(), Vec::new());
+    let definitions = Vec::from_iter(
+        TableIndex::all().map(|table| (table, tables.index_definitions(table).to_vec())),
+    );
+    if let Some(index) = crate::search::emptied_index(op, tables) {
+        let definitions = IndexCatalog { indexes: vec![index] }.encode();
+        RangeChange {
+            header,
+            definitions,
+            ..RangeChange::new(RangeAction::Empty, [op.head.table])
+        }
+        .push(journal);
+    }
     tables.begin(now, Access::Write);
     match op.head.code {
         codes::REPLAY => tables.set_client_access(read_access(op.args.get(0))),
@@ -248,8 +305,17 @@ fn record_keyless(
             .and_then(|changes| changes.to_batch().ok())
             .unwrap_or_default()
             .iter()
-            .for_each(|change| journal.push_op(&change)),
+            .for_each(|change| {
+                journal.push_op(&change);
+                // The replica must know the definitions that a later command changes.
+                RangeChange::read(&change).inspect(|range| range.apply(tables));
+            }),
         _ => {}
+    }
+    for (table, _) in
+        definitions.iter().filter(|(table, before)| tables.index_definitions(*table) != before)
+    {
+        RangeChange::define(tables, *table).push(journal);
     }
 }
 

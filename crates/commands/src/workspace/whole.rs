@@ -46,7 +46,7 @@ impl Workspace {
             codes::SWAPDB => self.swap(spec, argv, place, source, out)?,
             codes::DBSIZE => {
                 let replies = read_partitions(all, code, &[], place, source)?;
-                let TableChanges { is_emptied, keys } = self.changes(place.table, None, source);
+                let TableChanges { is_emptied, keys, .. } = self.changes(place.table, None, source);
                 let counted: i64 = replies.iter().filter_map(|count| integer_reply(count)).sum();
                 let were = keys.values().filter(|key| key.was_there).count() as i64;
                 let are = keys.values().filter(|key| key.holds.is_some()).count() as i64;
@@ -83,6 +83,7 @@ impl Workspace {
                 reply.bulk_or_nil(picked.as_deref());
             }
             codes::SCAN => self.scan(code, argv, place, source, &mut reply)?,
+            _ if crate::search::runs_in_programs(code) => self.execute_search(code, argv, place, source, &mut reply)?,
             _ => reply.error("ERR This Redis command is not allowed in a script or in a transaction with a script"),
         }
         Ok(())
@@ -105,6 +106,7 @@ impl Workspace {
         for table in TableIndex::all().filter(|table| is_of_all || *table == place.table) {
             self.overlay.tables.clear(table);
             self.emptied[table.index()] = true;
+            self.definitions.remove(&table);
         }
         Ok(())
     }
@@ -132,6 +134,9 @@ impl Workspace {
         self.record_everywhere(&op, &partitions, place, source)?;
         self.overlay.swap(one, other);
         self.emptied.swap(one.index(), other.index());
+        let moved = [(one, other), (other, one)]
+            .map(|(from, to)| Some((to, self.definitions.remove(&from)?)));
+        self.definitions.extend(moved.into_iter().flatten());
         self.swaps.get_or_insert_default().swap(one, other);
         Reply::new(out, place.resp3).ok();
         Ok(())
@@ -139,7 +144,7 @@ impl Workspace {
 
     /// Locks whole partitions, and records a write as an effect in each. The caller must apply it to
     /// the copies.
-    fn record_everywhere(
+    pub(super) fn record_everywhere(
         &mut self,
         op: &Op<'_>,
         partitions: &[PartitionId],
@@ -215,7 +220,7 @@ impl Workspace {
     }
 
     /// Returns the transaction's uncommitted changes to a table, or to the keys in `among`.
-    fn changes(
+    pub(super) fn changes(
         &mut self,
         table: TableIndex,
         among: Option<&[KeyRef<'_>]>,
@@ -225,6 +230,12 @@ impl Workspace {
         if self.emptied[table.index()] {
             changes = TableChanges { is_emptied: true, ..TableChanges::default() };
         }
+        changes.definitions = self
+            .definitions
+            .get(&table)
+            .cloned()
+            .or(changes.definitions)
+            .or(changes.is_emptied.then(Vec::new));
         let copies: Vec<usize> = match among {
             Some(keys) => keys.iter().filter_map(|key| self.overlay.find(*key)).collect(),
             None => self.overlay.copies().collect(),
@@ -232,9 +243,12 @@ impl Workspace {
         for at in copies {
             if self.overlay.key(at).table == table {
                 let holds = self.overlay.peek(at).map(|item| item.encoding().value_type());
-                let copied = KeyChange { was_there: self.overlay.was_there(at), holds };
+                let copied =
+                    KeyChange { was_there: self.overlay.was_there(at), holds, is_written: false };
                 let name = self.overlay.key(at).name.to_vec();
-                changes.keys.entry(name).or_insert(copied).holds = holds;
+                let change = changes.keys.entry(name).or_insert(copied);
+                (change.holds, change.is_written) =
+                    (holds, change.is_written || self.overlay.is_written(at));
             }
         }
         changes
@@ -244,7 +258,7 @@ impl Workspace {
 /// Requests access to whole partitions from the key source, and returns their timestamps. Tries
 /// every partition before failing with `MissingKey`, so that the source learns of all missing ones
 /// in one run.
-fn open(
+pub(super) fn open(
     partitions: impl Iterator<Item = PartitionId>,
     source: &mut dyn KeySource,
 ) -> Result<Vec<Millis>, AbortReason> {

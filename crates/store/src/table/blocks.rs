@@ -67,6 +67,9 @@ impl Table {
             len: 0,
             copies: Vec::new(),
             epochs: 0,
+            hook: None,
+            hook_bytes: 0,
+            is_observed: false,
         };
         let mut next = 0;
         for block in blocks {

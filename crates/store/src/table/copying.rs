@@ -119,6 +119,7 @@ impl Table {
             is_lost: false,
             digest: (purpose == CopyPurpose::Verification).then(PartialDigest::default),
         });
+        self.update_observed();
     }
 
     /// Leaves the items outside `slots` out of a copy that has just begun.
@@ -167,7 +168,9 @@ impl Table {
 
     fn take_copy(&mut self, purpose: CopyPurpose) -> Option<TableCopy> {
         let at = self.copies.iter().position(|copying| copying.purpose == purpose)?;
-        Some(self.copies.remove(at))
+        let copying = self.copies.remove(at);
+        self.update_observed();
+        Some(copying)
     }
 
     /// Returns whether a copy with this purpose is in progress.
@@ -262,6 +265,7 @@ impl Table {
         }
         copying.digest.iter_mut().for_each(|copied| digest.absorb(copied));
         self.copies.extend(has_more.then_some(copying));
+        self.update_observed();
         has_more
     }
 

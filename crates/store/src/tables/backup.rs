@@ -73,6 +73,7 @@ impl Backups {
         name: u64,
         skipped: TableSet,
         watermark: Option<ImageWatermark>,
+        definitions: &[u8],
     ) -> Option<BackupStarted> {
         if self.current.as_ref().is_some_and(|backup| backup.name != name) {
             return None;
@@ -91,6 +92,10 @@ impl Backups {
         image::put_image_prefix(&mut bytes);
         if let Some(watermark) = watermark {
             pages::put_value(&mut bytes, pages::BlockKind::Watermark, &watermark);
+        }
+        for (table, definitions) in super::definitions::each_table(definitions) {
+            let block = (table, serde_bytes::Bytes::new(definitions));
+            pages::put_value(&mut bytes, pages::BlockKind::Definitions, &block);
         }
         self.current = Some(Backup {
             name,

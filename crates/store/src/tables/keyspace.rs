@@ -10,7 +10,7 @@ use crate::item::{Item, ItemRef};
 use crate::key::{KeyHasher, KeyRef};
 use crate::relocation::{Relocate, Walk};
 use crate::table::TableCursor;
-use crate::table::{CellPosition, CopyPurpose, Lookahead, Table};
+use crate::table::{CellPosition, ChangeHook, CopyPurpose, Lookahead, Table};
 use crate::value::Value;
 use quorate_base::ids::{Millis, STORED_TABLES, TableIndex};
 use quorate_base::slots::SlotRange;
@@ -61,7 +61,7 @@ impl Keyspace {
 
     /// Returns the key's item, even if it has expired.
     #[inline(always)]
-    pub(super) fn item(&self, table: TableIndex, hash: u64, key: &[u8]) -> Option<ItemRef<'_>> {
+    pub fn item(&self, table: TableIndex, hash: u64, key: &[u8]) -> Option<ItemRef<'_>> {
         let items = self.table(table)?;
         Some(items.at(items.find(hash, key)?))
     }
@@ -102,7 +102,7 @@ impl Keyspace {
     }
 
     /// Scans like [`Tables::scan`](super::Tables::scan), but includes expired items.
-    pub(crate) fn scan<'a>(
+    pub fn scan<'a>(
         &'a self,
         table: TableIndex,
         cursor: u64,
@@ -228,6 +228,11 @@ impl Keyspace {
         (SlotRange { first, ..SlotRange::ALL }, total)
     }
 
+    /// Returns the table's hook, if it has one.
+    pub fn hook(&self, table: TableIndex) -> Option<&dyn ChangeHook> {
+        self.table(table)?.hook()
+    }
+
     /// Returns the handle for prefetching a key, or `None` if its table has never held one.
     #[inline(always)]
     pub fn lookahead(&self, table: TableIndex, hash: u64) -> Option<Lookahead<'_>> {
@@ -293,6 +298,16 @@ impl Keyspace {
                 Table::with_layout(layout)
             })
         });
+    }
+
+    /// Removes and returns the table's hook. The caller must not change the table before it has set the hook again.
+    pub fn take_hook(&mut self, table: TableIndex) -> Option<Box<dyn ChangeHook>> {
+        self.table_mut(table)?.replace_hook(None)
+    }
+
+    /// Sets the table's hook, and counts its present memory usage as that of the table.
+    pub fn set_hook(&mut self, table: TableIndex, hook: Box<dyn ChangeHook>) {
+        self.tables[table.index()].get_or_insert_default().replace_hook(Some(hook));
     }
 
     /// Replaces a table, and returns its earlier contents.

@@ -175,6 +175,11 @@ impl Overlay {
         self.copies[at].is_written = true;
     }
 
+    /// Returns whether a copy is marked as written.
+    pub fn is_written(&self, at: usize) -> bool {
+        self.copies[at].is_written
+    }
+
     /// Returns the numbers of the copies that are marked as written.
     pub fn written(&self) -> Vec<usize> {
         self.copies().filter(|at| self.copies[*at].is_written).collect()

@@ -12,9 +12,10 @@
 //! cancel 9    fails
 //! ```
 
+use super::definitions::DEFINITIONS_KEY;
 use super::restrictions::{HOLDS_KEY, Restrictions, SEAL_KEY, latest_attempt};
 use super::{Access, Expires, Tables};
-use crate::table::{SlotBlock, Table};
+use crate::table::{ChangeHook, SlotBlock, Table};
 use quorate_base::ids::{Millis, TABLES, TableIndex};
 use quorate_base::rules::{Rule, enabled};
 use quorate_base::slots::{SlotRange, slot_of};
@@ -27,7 +28,8 @@ pub struct SlotKeys {
     /// The slots.
     pub slots: SlotRange,
     tables: [Vec<SlotBlock>; TABLES],
-    /// The holds, the fence, and the checkpoints of these slots.
+    hooks: [Option<Box<dyn ChangeHook>>; TABLES],
+    /// The holds, the fence, the definitions of indexes, and the checkpoints of these slots.
     catalog: Vec<(Vec<u8>, Vec<u8>)>,
 }
 
@@ -69,10 +71,19 @@ impl Tables {
     pub fn take_keys(&mut self, ranges: &[SlotRange]) -> Vec<SlotKeys> {
         self.backups.abandon(&mut self.keyspace);
         self.verifier.abandon(&mut self.keyspace);
-        let empty = |&slots| SlotKeys { slots, tables: Default::default(), catalog: Vec::new() };
+        let empty = |&slots| SlotKeys {
+            slots,
+            tables: Default::default(),
+            hooks: Default::default(),
+            catalog: Vec::new(),
+        };
         let (mut all, hasher) = (Vec::from_iter(ranges.iter().map(empty)), self.hasher());
         for table in TableIndex::all() {
-            let Some(items) = self.keyspace.replace(table, None) else { continue };
+            let Some(mut items) = self.keyspace.replace(table, None) else { continue };
+            if let Some(mut hook) = items.replace_hook(None) {
+                all.iter_mut()
+                    .for_each(|keys| keys.hooks[table.index()] = Some(hook.split_off(keys.slots)));
+            }
             let cuts = ranges.iter().flat_map(|slots| [slots.first, slots.last + 1]);
             for block in items.into_blocks(cuts, |key| hasher.hash(key)) {
                 let at = ranges.partition_point(|slots| slots.last < block.slots.first);
@@ -85,7 +96,7 @@ impl Tables {
         }
         self.keyspace.for_each(TableIndex::CATALOG, &mut |item| {
             let is_checkpoint = item.key().len() <= 5 && item.key().iter().all(u8::is_ascii_digit);
-            if is_checkpoint || [HOLDS_KEY, FENCE_KEY].contains(&item.key()) {
+            if is_checkpoint || [HOLDS_KEY, FENCE_KEY, DEFINITIONS_KEY].contains(&item.key()) {
                 let slot = slot_of(item.key()).0;
                 for keys in
                     all.iter_mut().filter(|keys| !is_checkpoint || keys.slots.contains(slot))
@@ -103,10 +114,17 @@ impl Tables {
         self.begin(now, Access::Write);
         all.sort_by_key(|keys| keys.slots);
         for table in TableIndex::all() {
+            let with_keys = all.iter_mut().filter(|keys| !keys.tables[table.index()].is_empty());
+            let mut hooks = Vec::from_iter(with_keys.map(|keys| keys.hooks[table.index()].take()));
             let mut blocks =
                 all.iter_mut().flat_map(|keys| keys.tables[table.index()].drain(..)).peekable();
             self.keyspace
                 .replace(table, blocks.peek().is_some().then(|| Table::from_blocks(blocks)));
+            let first = hooks.extract_if(.., |hook| hook.is_some()).next().flatten();
+            if let Some(mut hook) = first {
+                hooks.into_iter().for_each(|other| hook.absorb(other));
+                self.keyspace.set_hook(table, hook);
+            }
         }
         for (key, value) in all.iter().flat_map(|keys| &keys.catalog) {
             self.put_in_catalog(key, value);

@@ -297,7 +297,10 @@ fn plan_tables(
     let mut occupied = TableSet::default();
     for table in TableIndex::all().filter(|table| !options.drop.contains(table)) {
         expect_success(link, &["SELECT", &table.to_string()])?;
-        if expect_success(link, &["DBSIZE"])? != Value::Int(0) {
+        // The definitions of indexes would stay behind too.
+        let has_indexes =
+            matches!(super::call(link, &["FT._LIST"])?, Value::Array(names) if !names.is_empty());
+        if has_indexes || expect_success(link, &["DBSIZE"])? != Value::Int(0) {
             occupied.insert(table);
         }
     }
@@ -307,7 +310,7 @@ fn plan_tables(
              table, or {RESTORE}"
         ),
         SchemaConflict::NeedsOtherClass(table) => format!(
-            "table {table} has keys, and the file needs it in another storage class: copy the keys to a \
+            "table {table} has keys or indexes, and the file needs it in another storage class: copy the keys to a \
              new table, pass `--drop {table}` to delete them, or {RESTORE}"
         ),
         SchemaConflict::SharesClass(one, other) => format!(

@@ -41,7 +41,7 @@ pub(super) struct CopyArgs {
     timeout: Duration,
 }
 
-/// Copies the source's functions and keys to the cluster.
+/// Copies the source's functions, search indexes and keys to the cluster.
 pub(super) fn run(cluster: &Cluster, args: &CopyArgs) -> Result<(), Failure> {
     let (source, selection) = (args.source.source()?, &args.selection);
     let timeout = args.timeout;
@@ -73,6 +73,11 @@ pub(super) fn run(cluster: &Cluster, args: &CopyArgs) -> Result<(), Failure> {
 
     for Shard { primary, .. } in shards.iter().filter(|_| has_version_7) {
         copy_functions(&mut primary.link(timeout)?, &mut client)?;
+    }
+    if let Some((shard, table)) = shards.first().zip(selection.table(0)?)
+        && source.database.is_none_or(|only| only == 0)
+    {
+        super::indexes::copy(&mut shard.primary.link(timeout)?, &mut client, table.index() as u64)?;
     }
     // `SCAN` may return a key twice, so the loader must always replace keys.
     let mut loader = Loader::new(cluster, selection, OnExisting::Replace, timeout)?;

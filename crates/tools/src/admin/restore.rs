@@ -15,7 +15,7 @@ use super::retry::{RetryingClient, is_transient};
 use super::selection::Selection;
 use super::tables::{ClusterTables, TablesNeeded};
 use super::writer::{Existing, Writer, piece_bytes};
-use super::{Cluster, fence, functions, settings, show, unexpected_reply, users};
+use super::{Cluster, fence, functions, indexes, settings, show, unexpected_reply, users};
 use crate::output::{Failure, Reword};
 use clap::Args;
 use quorate_archive::manifest::{Catalog, Metadata};
@@ -85,6 +85,8 @@ pub(super) struct Verified {
     /// The number of selected keys, and the tables that they go to.
     selected: u64,
     targets: TableSet,
+    /// The definitions of the search indexes, by the tables that they go to.
+    definitions: BTreeMap<TableIndex, Vec<u8>>,
     libraries: usize,
     users: usize,
 }
@@ -152,6 +154,7 @@ impl Verified {
         let (mut needed, mut space) = (TablesNeeded::default(), SpaceNeeded::default());
         let (mut plain, mut copies) = (Vec::new(), BTreeMap::<_, Vec<_>>::new());
         let (mut read, mut selected, mut targets) = (0_u64, 0, TableSet::default());
+        let mut definitions = BTreeMap::new();
         for (number, image) in backup.contents.images.iter().enumerate() {
             let stream = backup.read(image, &mut |item| {
                 read += 1;
@@ -167,6 +170,15 @@ impl Verified {
                 }
                 Ok(())
             })?;
+            for (table, catalog) in stream.index_definitions() {
+                definitions.extend(
+                    selection
+                        .table(table.index() as u64)
+                        .ok()
+                        .flatten()
+                        .map(|table| (table, catalog.to_vec())),
+                );
+            }
             match stream.watermark() {
                 Some(mark) => copies.entry(mark.group).or_default().push(number),
                 None => plain.push(number),
@@ -180,7 +192,18 @@ impl Verified {
                 .merge(group)?
                 .for_each(|item| selection.apply(item).iter().for_each(|item| space.note(item)));
         }
-        Ok(Verified { backup, plain, copies, needed, space, selected, targets, libraries, users })
+        Ok(Verified {
+            backup,
+            plain,
+            copies,
+            needed,
+            space,
+            selected,
+            targets,
+            definitions,
+            libraries,
+            users,
+        })
     }
 
     /// Fails unless the cluster's tables can hold the keys.
@@ -303,6 +326,10 @@ impl Verified {
         let piece_bytes = piece_bytes(client)?;
         if let Some(functions) = functions.as_ref().filter(|_| is_whole) {
             functions::restore(client, functions, piece_bytes)?;
+        }
+        // A merge adds keys to tables that are in use, whose indexes may have been dropped on purpose.
+        for (table, catalog) in self.definitions.iter().filter(|_| !args.merge) {
+            indexes::restore(client, table.index() as u64, catalog)?;
         }
         Ok(piece_bytes)
     }

@@ -346,7 +346,7 @@ impl ValueReader<'_> {
     }
 }
 
-fn find_table(site: &HttpState, name: Option<Vec<u8>>) -> Result<TableIndex, HttpError> {
+pub(super) fn find_table(site: &HttpState, name: Option<Vec<u8>>) -> Result<TableIndex, HttpError> {
     site.catalog.find(&String::from_utf8_lossy(name.as_deref().unwrap_or(b"0")))
 }
 

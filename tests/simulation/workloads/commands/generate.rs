@@ -46,6 +46,8 @@ fn exclusion(spec: &Spec) -> Option<&'static str> {
         Some("only the tools send it, with epochs, tokens and payloads of their own protocols")
     } else if spec.has(CLUSTER_MODE) {
         Some("only the cluster port accepts it, and that port has neither SELECT nor other tables")
+    } else if spec.doc.group == spec::CommandGroup::Search {
+        Some("the workload `search` checks it against reads of the keys")
     } else {
         None
     }

@@ -7,8 +7,10 @@ use super::stream::{BATCH_BYTES_MAX, BATCH_COMMANDS_MAX, Batch, Commands, next_b
 use super::target::{Swap, Target};
 use super::topology::Topology;
 use super::{Shared, Stop, TAKEN_OVER};
+use crate::admin::indexes;
 use crate::admin::load::{Loader, OnExisting};
 use crate::admin::progress::{Progress, Unit};
+use crate::admin::retry::RetryingClient;
 use crate::admin::selection::Selection;
 use crate::admin::{Cluster, Node, unexpected_reply};
 use crate::output::{self, Failure};
@@ -176,6 +178,9 @@ impl<'a> ShardFollower<'a> {
             return Err(Stop::Fatal("the snapshot does not end where the source announced".into()));
         }
         output::eprint_line(&format!("{source}: loaded {} keys", loader.report().keys()));
+        // These may be newer than the snapshot. The stream then repeats their changes, which does no harm.
+        let mut client = RetryingClient::new(&cluster, self.shared.timeout);
+        indexes::copy(&mut source.link(self.shared.timeout)?, &mut client, 0)?;
         Ok(fields.get("repl-stream-db").and_then(|number| number.parse().ok()).unwrap_or(0))
     }
 
@@ -306,12 +311,13 @@ impl<'a> ShardFollower<'a> {
 
     fn apply(&mut self, batch: &Batch) -> Result<(), Stop> {
         batch.cleared.iter().try_for_each(|table| self.clear_slots(*table))?;
-        for request in &batch.catalog {
+        for (table, request) in &batch.catalog {
             // The request cannot be part of a transaction, so check the ownership just before it.
             self.commit(self.checkpoint.next(), &Commands::default())?;
-            match self.target.call(0, request) {
+            match self.target.call(*table, request) {
                 // `FUNCTION DELETE` is being repeated, or another shard has sent it too.
                 Err(error) if error.message == "ERR Library not found" => {}
+                Err(error) if indexes::is_repetition(&error.message) => {}
                 Err(error) => {
                     let name = String::from_utf8_lossy(&request[0]).to_uppercase();
                     return Err(Stop::Rejected(error.about(format!("cannot apply {name}"))));

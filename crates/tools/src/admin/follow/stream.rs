@@ -65,9 +65,9 @@ impl Commands {
 pub(super) struct Batch {
     /// The commands that commit with the checkpoint. They start in table 0.
     pub(super) writes: Commands,
-    /// Changes to functions and scripts, which a transaction cannot roll back. They are idempotent,
-    /// and run before the commit.
-    pub(super) catalog: Vec<Request>,
+    /// Changes to functions, scripts and search indexes, each with its table. The transaction could not roll them back.
+    /// They are idempotent, and run before the commit.
+    pub(super) catalog: Vec<(u64, Request)>,
     /// The tables in which the keys of the shard's slots are deleted before the commit.
     pub(super) cleared: Vec<u64>,
     /// Messages to publish after the commit.
@@ -203,6 +203,7 @@ fn classify(argv: Argv<'_>, database: u64, is_shard: bool) -> Result<Step, Strin
         () if is("ping") || is("replconf") => Step::Control,
         () if is("publish") || is("spublish") => Step::Publish,
         () if is("function") || is("script") => Step::Catalog(idempotent(argv)),
+        () if let Some(request) = index_change(argv) => Step::Catalog(request),
         () if is_shard && is("flushall") => Step::ClearShard(0..TABLES as u64),
         () if is_shard && is("flushdb") => Step::ClearShard(database..database.saturating_add(1)),
         () if is("select") => {
@@ -264,6 +265,22 @@ fn idempotent(argv: Argv<'_>) -> Request {
     request
 }
 
+/// Returns the public command for a replicated change of a search index. For example, Redis replicates `FT.CREATE` as
+/// `FT._CREATEIFNX`, and in a cluster as `_FT.CREATE`.
+fn index_change(argv: Argv<'_>) -> Option<Request> {
+    let name = argv.name().to_ascii_uppercase();
+    let (name, arguments) = match name.trim_prefix(b"_").strip_prefix(b"FT.")?.trim_prefix(b"_") {
+        b"CREATE" | b"CREATEIFNX" => ("FT.CREATE", argv.len()),
+        b"ALTER" | b"ALTERIFNX" => ("FT.ALTER", argv.len()),
+        b"ALIASADD" | b"ALIASADDIFNX" | b"ALIASUPDATE" => ("FT.ALIASUPDATE", argv.len()),
+        b"ALIASDEL" | b"ALIASDELIFX" => ("FT.ALIASDEL", argv.len()),
+        // The source replicates the deletion of each document.
+        b"DROP" | b"DROPIFX" | b"DROPINDEX" | b"DROPINDEXIFX" => ("FT.DROPINDEX", 1),
+        _ => return None,
+    };
+    Some([name.as_bytes()].into_iter().chain(argv.from(1).take(arguments)).map(Vec::from).collect())
+}
+
 fn describe(argv: Argv<'_>) -> String {
     let name = show_key(argv.name()).to_uppercase();
     if argv.len() > 1 { format!("{name} {:?}", show_key(argv.get(1))) } else { name }
@@ -292,7 +309,7 @@ impl Builder {
             }
             Step::Rounded(write) => _ = self.batch.rounded.get_or_insert(write),
             Step::Publish => self.batch.messages.push_encoded(request),
-            Step::Catalog(request) => self.batch.catalog.push(request),
+            Step::Catalog(request) => self.batch.catalog.push((self.batch.end.database, request)),
             Step::ClearShard(tables) => self.batch.cleared.extend(tables),
         }
     }
@@ -400,9 +417,12 @@ mod tests {
             ("FUNCTION RESTORE x APPEND", "FUNCTION RESTORE x REPLACE"),
             ("FUNCTION RESTORE x FLUSH", "FUNCTION RESTORE x FLUSH"),
             ("SCRIPT LOAD code", "SCRIPT LOAD code"),
+            ("FT._CREATEIFNX i SCHEMA a TAG", "FT.CREATE i SCHEMA a TAG"),
+            ("_FT.ALIASADD other i", "FT.ALIASUPDATE other i"),
+            ("FT._DROPINDEXIFX i _FORCEKEEPDOCS", "FT.DROPINDEX i"),
         ] {
             let batch = batch(&format!("{command}, INCR a"), false);
-            assert_eq!((batch.units, batch.catalog[0].join(&b' ')), (1, sent.into()));
+            assert_eq!((batch.units, batch.catalog[0].1.join(&b' ')), (1, sent.into()));
         }
     }
 

@@ -71,6 +71,11 @@ impl WorkBudget {
         WorkBudget((1 << 14) + 16 * document.min(1 << 20) + 2 * (document + arguments))
     }
 
+    /// Returns the steps that are left.
+    pub fn steps(&self) -> usize {
+        self.0
+    }
+
     /// Returns a budget for work that another budget has already admitted.
     pub fn unlimited() -> WorkBudget {
         WorkBudget(usize::MAX)

@@ -1,4 +1,5 @@
-// The Data view: a search for keys by prefix, the contents of one key, and a command prompt.
+// The Data view: a search for keys by prefix, the contents of one key, the table's search indexes,
+// and a command prompt.
 //
 // The address holds the table and the open key, so that other views can link to a key. Keys are
 // read on request and after each command, never periodically.
@@ -6,7 +7,7 @@
 import * as api from "../api.js";
 import { h } from "../dom.js";
 import * as format from "../format.js";
-import { card, empty, keyAddress, table, untrusted, untrustedBlock } from "../widgets.js";
+import { card, empty, keyAddress, meter, table, untrusted, untrustedBlock } from "../widgets.js";
 import { Prompt } from "./prompt.js";
 
 /** The most keys or rows that a list holds. */
@@ -38,6 +39,7 @@ export class Data {
   #keys = null;
   /** The open key, in the same form, with its `id` and the latest `page`. */
   #key = null;
+  #indexes = [];
 
   constructor(app) {
     this.#app = app;
@@ -52,6 +54,7 @@ export class Data {
     const isNewTable = exists && wanted !== this.#table;
     if (isNewTable) this.#table = wanted;
     if (isNewTable || !this.#keys || id === undefined) this.#search();
+    this.#readIndexes();
     this.#key = null;
     if (id === undefined) return;
     this.#read(id).then(() => document.getElementById("key")?.focus());
@@ -62,12 +65,14 @@ export class Data {
   contents() {
     return [
       h("div.columns.browser", this.#keyList(), this.#keyDetails()),
+      this.#indexes.length > 0 && this.#indexList(),
       this.#prompt.contents(this.#table),
     ];
   }
 
   /** Reads both lists again. Each stays on the page until its replacement has arrived. */
   #refresh() {
+    this.#readIndexes();
     for (const list of [this.#keys, this.#key].filter(Boolean)) {
       const fresh = { id: list.id, path: list.path, rows: [] };
       this.#loadMore(fresh).then(() => {
@@ -76,6 +81,27 @@ export class Data {
         this.#app.draw();
       });
     }
+  }
+
+  /** Reads the table's indexes. The list of keys shows any error, so this one stays empty. */
+  async #readIndexes() {
+    const table = this.#table;
+    const page = await api.get(`indexes?table=${table}`, api.COMMAND_TIMEOUT_MS).catch(() => null);
+    if (table === this.#table) this.#indexes = page?.indexes ?? [];
+    this.#app.draw();
+  }
+
+  #indexList() {
+    return card(
+      { title: "Search indexes", tools: h("button", { onclick: () => this.#readIndexes() }, "Reload") },
+      table(this.#indexes, [
+        ["Index", "fill", (index) => untrusted(index.name.text)],
+        ["Documents", "number", (index) => format.count(index.documents)],
+        ["Rejected", "number optional", (index) => format.count(index.failures)],
+        ["Size", "number", (index) => format.bytes(index.bytes)],
+        ["Built", "number", (index) => meter(index.progress, format.percent(index.progress))],
+      ]),
+    );
   }
 
   #search() {
