@@ -5,7 +5,7 @@
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
-from=tests/${1:?usage: tests/install.sh clients|frameworks|kubernetes}
+from=tests/${1:?usage: tests/install.sh clients|frameworks|kubernetes|search}
 into=${CARGO_TARGET_DIR:-target}/$1
 python=${PYTHON:-python3}
 
@@ -13,7 +13,14 @@ is_installed() { [[ -f $1/wanted && $(<"$1/wanted") == "$wanted" ]]; }
 
 wanted=$(cat "$from/requirements.txt" && "$python" --version)
 if [[ ! -x $into/venv/bin/python ]] || ! is_installed "$into/venv"; then
-    "$python" -m venv --clear "$into/venv"
+    if [[ $1 == search ]]; then
+        # PyPI's build of PyTorch needs several GB of libraries for GPUs.
+        rm -rf "$into/venv"
+        micromamba create --yes --quiet --prefix "$into/venv" --override-channels --channel conda-forge \
+            python=3.13 pip pytorch-cpu sentence-transformers 'libblas=*=*openblas'
+    else
+        "$python" -m venv --clear "$into/venv"
+    fi
     "$into/venv/bin/python" -m pip install --quiet --disable-pip-version-check \
         --requirement "$from/requirements.txt"
     printf '%s\n' "$wanted" >"$into/venv/wanted"
@@ -32,6 +39,17 @@ if [[ $1 == clients && ! -d $into/redis-py-source/packages ]]; then
     mkdir -p "$into/redis-py-source"
     tar -xzf "$into/redis-8.2.1.tar.gz" --strip-components 1 -C "$into/redis-py-source"
     "${pip[@]}" install --target "$into/redis-py-source/packages" ujson
+fi
+
+# Only the source distributions have the libraries' tests.
+if [[ $1 == search ]]; then
+    mkdir -p "$into/sources"
+    for source in redis-8.2.1 redis_om-1.2.0 redisvl-0.30.0; do
+        [[ -d $into/sources/$source ]] && continue
+        "$into/venv/bin/python" -m pip --quiet --disable-pip-version-check download --no-deps \
+            --no-binary "${source%-*}" --dest "$into" "${source%-*}==${source##*-}"
+        tar -xzf "$into/$source.tar.gz" -C "$into/sources"
+    done
 fi
 
 [[ -f $from/package.json ]] || exit 0

@@ -13,8 +13,8 @@ from .servers import Fleet
 from .suite import Bench, Versus, names, numbers, positive
 from .system import REPOSITORY, Failure
 
-SUBCOMMANDS = ["strings", "types", "pubsub", "scripts", "programs", "commands", "modules", "security",
-               "durable", "leader", "eventual", "cache", "cores", "amplification", "archive", "migrate",
+SUBCOMMANDS = ["strings", "types", "pubsub", "scripts", "programs", "commands", "modules", "search",
+               "security", "durable", "leader", "eventual", "cache", "cores", "amplification", "archive", "migrate",
                "resize", "splits", "proxy", "keys", "chat", "instructions", "budgets"]
 SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGALRM)
 
