@@ -24,7 +24,7 @@ DIFFERENT = ["test_scorer_with_new_default_scorer", "test_search_chinese_tokeniz
 
 
 def run(source, arguments, partitions=None, deselected=()):
-    """Returns the number of tests that have passed, and the names of those that have failed."""
+    """Returns the number of passes, and the names of the failed tests."""
     with running(replicas=3, durability="sync", partitions=partitions) as cluster:
         port, directory = cluster.client_ports[0], SOURCES / source
         url = f"redis://127.0.0.1:{port}"

@@ -68,7 +68,7 @@ impl DocSet {
         })
     }
 
-    /// Returns those of `docs` that are in this set.
+    /// Returns the intersection of this set and `docs`.
     #[inline]
     pub(crate) fn select(&self, docs: impl IntoIterator<Item = DocId>) -> DocSet {
         let mut selected = self.cleared();

@@ -31,7 +31,7 @@ use quorate_store::tables::{KeyHasher, Keyspace};
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
 
-/// The best documents that a segment's result keeps beyond those that the request needs, in case some of them die.
+/// The number of extra matches in a segment's result. They replace better matches that die before the query ends.
 const SPARE_HITS: usize = 16;
 
 /// The results of a query so far.
@@ -151,7 +151,7 @@ impl<'v> VisiblePart<'v> {
         self.fewer.get_or_insert_with(|| self.part.live.clone()).remove(doc);
     }
 
-    /// Returns the segments of an index, without the documents that are due at the time `now`. Adds those to `due`.
+    /// Returns the segments of an index. Documents that have expired by `now` are hidden, and recorded in `due`.
     pub(crate) fn all(
         index: &'v mut SearchIndex,
         now: Millis,

@@ -106,7 +106,7 @@ struct Backfill {
 /// The figures of one index, in one partition or summed over several.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct IndexStatistics {
-    /// The number of documents, including those that have expired but are still stored.
+    /// The number of documents. An expired document counts until its key is removed.
     pub documents: u64,
     /// The memory usage in bytes.
     pub bytes: u64,
@@ -114,7 +114,7 @@ pub struct IndexStatistics {
     pub vector_bytes: u64,
     /// The number of terms. A term counts once in each segment.
     pub terms: u64,
-    /// The number of occurrences of terms, including those in dead documents.
+    /// The number of occurrences of terms. A dead document counts until its segment is compacted.
     pub records: u64,
     /// The number of keys in the table.
     pub keys: u64,

@@ -187,7 +187,7 @@ impl Matcher<'_> {
         })
     }
 
-    /// Returns the least distance of a document whose vectors begin at `start`, and the number of those vectors.
+    /// Returns a document's least distance, and how many vectors it has. Its first vector is at position `start`.
     #[inline]
     fn least_distance(self, distance: &Distance, doc: DocId, start: usize) -> (Option<f32>, usize) {
         let Column::Vectors { docs, elements } = &self.segment.columns[distance.field] else {

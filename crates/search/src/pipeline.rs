@@ -87,7 +87,7 @@ pub(crate) enum AggregationStep {
 }
 
 impl<'a> Aggregation<'a> {
-    /// Returns the names of the columns after the last step, and whether they are those of groups.
+    /// Returns the names of the columns after the last step, and whether the rows are groups.
     pub(crate) fn names(&self) -> (Vec<&[u8]>, bool) {
         match &self.grouped {
             Some(names) => (names.iter().map(Vec::as_slice).collect(), true),

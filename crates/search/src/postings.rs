@@ -127,7 +127,7 @@ impl Postings {
     }
 
     /// Passes the occurrences of each term that matches a pattern to `visit`. Unless the pattern is exact, this reads
-    /// all terms. If the terms include stems, only an exact pattern can match those.
+    /// all terms. A stem matches only an exact pattern.
     pub(crate) fn for_each_match(
         &self,
         pattern: &Pattern,

@@ -9,7 +9,7 @@ use crate::pipeline::{Load, parse_limit};
 use crate::text::Language;
 use std::collections::BTreeMap;
 
-/// The most results of `FT.SEARCH`, including those that `LIMIT` skips. This is Redis's default.
+/// The limit on the offset plus the count of `LIMIT` in `FT.SEARCH`. This is Redis's default.
 const RESULTS_MAX: usize = 1_000_000;
 
 /// The most arguments of a request. Each slice parses them again.

@@ -1,6 +1,6 @@
 //! The relevance of a document to the words of a query.
 //!
-//! The formulas are [those of Redis](https://redis.io/docs/latest/develop/ai/search-and-query/advanced-concepts/scoring/).
+//! The formulas follow [Redis's documentation](https://redis.io/docs/latest/develop/ai/search-and-query/advanced-concepts/scoring/).
 //! Each partition uses its own counts of documents and words, as each shard of a Redis Cluster does. Tags, numbers and
 //! vectors add nothing to a score.
 
@@ -72,7 +72,7 @@ impl Corpus {
 }
 
 impl Scoring<'_> {
-    /// Returns the score of each document of the segment. Only those of the `matches` are valid.
+    /// Returns the scores by position in the segment. A score is valid only for a document in `matches`.
     pub(crate) fn scores(
         &self,
         matches: &DocSet,

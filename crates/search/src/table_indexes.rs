@@ -60,7 +60,7 @@ pub enum SearchPace {
 pub enum SliceRole {
     /// It is the whole result, because the partition has all keys of the table.
     Alone,
-    /// It is merged with those of the other partitions, which are all locked.
+    /// All partitions are locked, and the client's node merges their results.
     Locked,
     /// It is not needed. The slice only prepares for a later one under locks on this many partitions. It returns
     /// no bytes if the query is so cheap that all of them together can evaluate it there, and otherwise one byte.

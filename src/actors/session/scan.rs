@@ -33,7 +33,7 @@ impl Session {
         Ok(if self.mute { Vec::new() } else { pages })
     }
 
-    /// Returns a number that differs from those of all other requests, and that clients cannot predict.
+    /// Returns a pseudo-random number. Clients cannot predict it, so it can identify a query or a cursor.
     pub(super) fn random(&mut self) -> u64 {
         self.draws += 1;
         let micros = self.worker.clock.micros(tokio::time::Instant::now());

@@ -41,7 +41,7 @@ pub enum Read {
     Catalog,
     /// Returns the definition and the figures of the index that the argument names.
     Describe,
-    /// Runs a query, or one slice of it. The arguments are those of the client's command.
+    /// Runs a query, or one slice of it, with the arguments that the client has sent.
     Query {
         /// Whether the command is `FT.AGGREGATE`.
         is_aggregation: bool,

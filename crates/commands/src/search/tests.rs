@@ -158,7 +158,7 @@ impl World {
         self.call(&line, is_undone);
     }
 
-    /// Splits the only partition, or merges the two. One of those may have just restarted, and have no index yet.
+    /// Splits the only partition, or merges the two. Before a merge, one may lose its index, as in a restart.
     fn repartition(&mut self) {
         let cut = self.rng.u16(1..SlotRange::ALL.last);
         let children = match &mut self.partitions[..] {

@@ -1,7 +1,7 @@
 //! Runs a program's search commands, which lock all partitions of their table.
 //!
 //! The partitions have not seen the program's writes to copies. They therefore ignore the keys that it has written.
-//! The same query runs on a scratch table with the present values of those keys, as if that were one more partition.
+//! A scratch table holds the present values of the written keys, and answers the same query as one more partition.
 
 use super::{AbortReason, Workspace};
 use crate::argv::Argv;

@@ -169,7 +169,7 @@ impl<M: StateMachine> Bucket<M> {
                 if let more @ 1.. =
                     M::cost(op, &mut || value_bytes::<M>(partition.replica().tables(), op))
                 {
-                    // The steps are those of earlier operations. Taking them here keeps the count
+                    // Earlier operations have spent these steps. Taking them here keeps the count
                     // off the path of cheap operations, and stops a batch one operation later.
                     let spent = quorate_base::work::take_cost();
                     run.cost = run.cost.saturating_add(more).saturating_add(spent);

@@ -38,7 +38,7 @@ pub(super) struct Parser<'p> {
     pub schema: &'p IndexSchema,
     pub steps: &'p mut SliceSteps,
     pub word_nodes: usize,
-    /// The `TEXT` fields that are stemmed, and those with `INDEXEMPTY`.
+    /// Two masks of `TEXT` fields: the stemmed fields, and the fields with `INDEXEMPTY`.
     pub stemmed: FieldMask,
     pub with_empty: FieldMask,
     distances: Vec<Distance>,

@@ -1,6 +1,6 @@
 //! The hook through which state that is derived from a table's items, such as a search index, learns of changes.
 //!
-//! Every change of an item passes through [`Table`], including those of expiry, eviction and the undo log. The hook
+//! Commands, expiry, eviction and the undo log all change items through [`Table`]. The hook
 //! belongs to the table, so it also moves with the items when tables are swapped, cleared or split.
 
 use super::{CellPosition, Table};
