@@ -10,6 +10,7 @@ use super::selector::Selector;
 use quorate_commands::argv::{Argv, ArgvBuf};
 use quorate_commands::describe::{KeyUse, narrowed_use, unnamed_keys, visit_keys};
 use quorate_commands::pubsub::PubSubCall;
+use quorate_commands::search::created_prefixes;
 use quorate_commands::spec::{self, ADMIN, CommandGroup, NO_AUTH, Run, Spec};
 use quorate_pubsub::TopicKind;
 
@@ -152,6 +153,13 @@ fn denied_key(
         }
         (needed, place) = (others, place + 1);
     });
+    if spec.doc.group == CommandGroup::Search
+        && !selector.reads_all_keys()
+        && let Some(prefix) =
+            created_prefixes(spec, argv).iter().find(|one| !selector.reads_all_keys_from(one))
+    {
+        return Some((place, Denial::new(DenialReason::Key, &[prefix, &b"*"[..]].concat())));
+    }
     denied.or_else(|| {
         // A change of an index can delete keys, or redirect the queries of other users.
         let is_allowed = || {

@@ -532,6 +532,16 @@ SealedPartitionsKeepOutcomes,
     SearchesLockAllPartitions,
     /// A query in a script or a transaction sees the earlier writes of that program.
     SearchesSeeTheirProgram,
+    /// A query never loses the results of its slices to a younger query.
+    OlderQueriesRunFirst,
+    /// A query that has ended frees its place in each partition.
+    EndedQueriesAreForgotten,
+    /// A user's right to read an index's keys is checked before a query runs, not only before its rows are returned.
+    SearchesAreAuthorisedFirst,
+    /// A leader admits a write together with an estimate of the memory that indexing it will take.
+    WritesAreChargedForIndexes,
+    /// A change of an index's definition that would fail does not lock its table.
+    FailingDefinitionsTakeNoLocks,
 }
 
 #[cfg(debug_assertions)]

@@ -124,10 +124,12 @@ impl ReplyLayout {
         for piece in &self.pieces {
             encoded.push(piece.reply(replies)?);
         }
-        if self.merge == Merge::AnySuccess && encoded.iter().any(|reply| !reply.starts_with(b"-")) {
-            encoded.retain(|reply| {
-                !quorate_search::catalog::is_already_done(reply.trim_prefix(b"-").trim_ascii_end())
-            });
+        if self.merge == Merge::AnySuccess {
+            let success = encoded.iter().find(|reply| !reply.starts_with(b"-"));
+            return match crate::search::error_of_change(&encoded) {
+                Some(error) => Some(Merged::Error(error)),
+                None => Some(Merged::First(success?)),
+            };
         }
         if let Some(error) = encoded.iter().find(|reply| reply.first() == Some(&b'-')) {
             return Some(Merged::Error(error));

@@ -1,6 +1,7 @@
 //! The `FT.*` commands. The `search` crate has the indexes and the queries.
 //!
-//! A command that changes a definition is a write that locks all partitions of its table, like `FLUSHDB`.
+//! A command that changes a definition is a write that locks all partitions of its table, like `FLUSHDB`. Many
+//! applications repeat `FT.CREATE` on every connection, so a change is first [checked](check_change) without locks.
 //!
 //! Any other command is [answered](answer) where the client is, from the replies to one or more [`Read`]s. For
 //! example, `FT.SEARCH` reads each partition until all have finished their slices, and merges their rows.
@@ -12,11 +13,13 @@ mod rows;
 #[cfg(test)]
 mod tests;
 
-pub use client::{SearchHost, TIMED_OUT, answer};
+pub(crate) use client::read_prefixes;
+pub use client::{SearchHost, TIMED_OUT, answer, check_change};
 pub(crate) use partition::{OPERATIONS, is_unfinished, payloads};
 pub use partition::{Read, ReadRequest, ReadScope};
 pub use quorate_search::cursors::Reader;
 
+use crate::argv::Argv;
 use crate::audit;
 use crate::call::Call;
 use crate::codes::opcodes;
@@ -30,7 +33,7 @@ use crate::key_spec::NO_KEYS;
 use quorate_base::slots::SlotRange;
 use quorate_batch::{Op, OpCode};
 use quorate_search::SearchError;
-use quorate_search::catalog::{CatalogChange, Definition, IndexCatalog};
+use quorate_search::catalog::{self, CatalogChange, Definition, IndexCatalog, is_already_done};
 use quorate_store::tables::Tables;
 
 opcodes! {
@@ -114,9 +117,37 @@ pub fn catalog_change(code: OpCode) -> Option<CatalogChange> {
     })
 }
 
+/// Returns the key prefixes of the index that a command would create. The user must be allowed to read all their keys,
+/// or it could slow down the writes of other users, and use up their memory.
+pub fn created_prefixes(spec: &Spec, argv: Argv<'_>) -> Vec<Vec<u8>> {
+    match spec.data() {
+        Some(data) if data.code == CREATE => {
+            catalog::created_prefixes(&Vec::from_iter(argv.from(1)))
+        }
+        _ => Vec::new(),
+    }
+}
+
+/// Returns the error of a change, given the replies of all partitions.
+///
+/// A partition that is not durable can lose its definitions. A repeated `FT.CREATE` then succeeds in that partition, and
+/// fails with `Index already exists` in the others. Such a repair counts as a success.
+pub(crate) fn error_of_change<R: AsRef<[u8]>>(replies: &[R]) -> Option<&R> {
+    let has_succeeded = replies.iter().any(|reply| !reply.as_ref().starts_with(b"-"));
+    replies.iter().find(|reply| {
+        let error = reply.as_ref().strip_prefix(b"-");
+        error.is_some_and(|error| !(has_succeeded && is_already_done(error.trim_ascii_end())))
+    })
+}
+
 /// Returns whether a script or a transaction can run this search command. A cursor outlives them.
 pub(crate) fn runs_in_programs(code: OpCode) -> bool {
-    matches!(code, SEARCH | AGGREGATE | INFO | LIST) || catalog_change(code).is_some()
+    reads_index(code) || code == LIST || catalog_change(code).is_some()
+}
+
+/// Returns whether a command reads the index that its first argument names.
+pub(crate) fn reads_index(code: OpCode) -> bool {
+    matches!(code, SEARCH | AGGREGATE | INFO)
 }
 
 /// Returns the index whose documents an operation would delete.

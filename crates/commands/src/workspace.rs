@@ -89,8 +89,6 @@ pub struct Workspace {
     swaps: Option<Swaps>,
     /// The definitions of search indexes that the run has changed, by table.
     definitions: BTreeMap<TableIndex, Vec<u8>>,
-    /// See [`Workspace::take_searched_prefixes`].
-    searched_prefixes: Vec<serde_bytes::ByteBuf>,
     replay: ReplayTime,
     /// Set if replicas will apply the effects in steps.
     steps: Option<Box<replay::EffectSteps>>,
@@ -118,7 +116,6 @@ impl Workspace {
             emptied: [false; TABLES],
             swaps: None,
             definitions: BTreeMap::new(),
-            searched_prefixes: Vec::new(),
             replay: ReplayTime::default(),
             steps: None,
             bytes_max,
@@ -145,7 +142,6 @@ impl Workspace {
     pub fn begin(&mut self, seed: u64, ignores_memory: bool) {
         self.overlay.tables.seed(seed);
         self.rng_state = seed;
-        self.searched_prefixes.clear();
         self.kind = ignores_memory.then_some(codes::EFFECT);
     }
 

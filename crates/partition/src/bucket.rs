@@ -442,6 +442,12 @@ impl<M: StateMachine> Bucket<M> {
         }
     }
 
+    /// Measures the memory of the tables with their indexes, and updates the budget.
+    pub fn measure_memory(&mut self) -> memory::MemoryUsage {
+        self.indexing.catch_up(&mut self.partitions);
+        self.memory.measure(&mut self.partitions)
+    }
+
     /// Runs ready cycles until no partition has pending work. The number of cycles is limited so
     /// that other messages are not starved; remaining work continues in the next flush.
     pub fn flush(&mut self, now: Now, out: &mut Outbox) {

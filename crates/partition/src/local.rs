@@ -334,7 +334,7 @@ impl<M: StateMachine> LocalReplica<M> {
         LogEnd {
             position: self.tail.end(),
             replay_ms: (self.term.0, self.replay_ns / 1_000_000),
-            mebibytes: self.replica.tables().keyspace.sizes().total() as u64 >> 20,
+            mebibytes: self.replica.tables().keyspace.item_bytes() as u64 >> 20,
             committed: applied.map(|(txn, _)| *txn).collect(),
             is_sealed: self.replica.tables().restrictions.seal().is_some(),
             eventual: self.replica.tables().eventual().map(|copy| (copy.group, copy.rules)),

@@ -247,16 +247,25 @@ impl<'a> ScriptHost<'a> {
         }
     }
 
-    /// Replaces the reply that begins at `begun`, if it comes from an index over keys that the user may not read.
-    fn check_search(&mut self, rights: &Rights, spec: &Spec, begun: usize, out: &mut Vec<u8>) {
-        let prefixes = self.workspace.take_searched_prefixes();
-        if !prefixes.is_empty()
+    /// Executes a data command, unless it would read an index over keys that the user may not read.
+    #[inline]
+    fn execute_data(
+        &mut self,
+        spec: &Spec,
+        argv: Argv<'_>,
+        out: &mut Vec<u8>,
+    ) -> Result<(), AbortReason> {
+        if let Some(rights) = self.rights
+            && let prefixes =
+                self.workspace.searched_prefixes(spec, argv, &self.place, self.source)?
+            && !prefixes.is_empty()
             && let Err(denial) = rights.check_search(spec, &prefixes)
         {
             self.log_notice(Notice::Denied(denial.reason, &denial.object));
-            out.truncate(begun);
             Reply::new(out, false).error(&denial.error(b""));
+            return Ok(());
         }
+        self.workspace.execute(spec, argv, &self.place, self.source, out)
     }
 
     /// Records a `redis.log` line or an ACL denial, unless the run has already recorded `LINES_MAX`
@@ -285,12 +294,9 @@ impl<'a> ScriptHost<'a> {
                 let counts =
                     spec.flags & FAST == 0 || self.workspace.effects().len() >= UNTIMED_WRITES_MAX;
                 let since = (spec.flags & WRITE != 0 && counts).then(|| self.context.elapsed());
-                let executed = self.workspace.execute(spec, argv, &self.place, self.source, out);
+                let executed = self.execute_data(spec, argv, out);
                 if let Some(since) = since {
                     self.workspace.record_time(self.context.elapsed().saturating_sub(since));
-                }
-                if let Some(rights) = self.rights {
-                    self.check_search(rights, spec, begun, out);
                 }
                 self.retry_reason =
                     (executed == Err(AbortReason::MissingKey)).then_some(RetryReason::MissingKeys);

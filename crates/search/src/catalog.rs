@@ -29,6 +29,16 @@ pub fn is_already_done(error: &[u8]) -> bool {
     [INDEX_EXISTS, UNKNOWN_INDEX, UNKNOWN_ALIAS].iter().any(|text| text.as_bytes() == error)
 }
 
+/// Returns the key prefixes of the index that `FT.CREATE` with these arguments would create. Invalid arguments have none.
+pub fn created_prefixes(args: &[&[u8]]) -> Vec<Vec<u8>> {
+    let schema = (!is_too_long(args)).then(|| IndexSchema::parse(args).ok()).flatten();
+    schema.map_or(Vec::new(), |schema| schema.prefixes)
+}
+
+fn is_too_long(args: &[&[u8]]) -> bool {
+    args.iter().map(|arg| arg.len() + 1).sum::<usize>() > CATALOG_BYTES_MAX
+}
+
 /// The indexes of one table, in the order of their creation.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IndexCatalog {
@@ -46,7 +56,7 @@ pub struct Definition {
 }
 
 /// A command that changes a catalog.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CatalogChange {
     /// `FT.CREATE`.
     Create,
@@ -139,7 +149,7 @@ impl IndexCatalog {
                 CATALOG_BYTES_MAX >> 10
             ))
         };
-        if args.iter().map(|arg| arg.len() + 1).sum::<usize>() > CATALOG_BYTES_MAX {
+        if is_too_long(args) {
             return Err(too_large());
         }
         let (rest, mut emptied) = (&mut Arguments(args), None);

@@ -65,7 +65,7 @@ pub struct Reader {
 struct OpenCursor {
     head: CursorHead,
     rows: Vec<u8>,
-    /// The range of `rows` in the last page, its reader, and the number of pages so far.
+    /// The range of `rows` in the last page, its reader, and the count in the next read's id.
     page: std::ops::Range<usize>,
     reader: Reader,
     pages: u64,
@@ -123,12 +123,13 @@ impl Cursors {
         if cursor.reader != reader {
             let is_same = cursor.reader.connection == reader.connection;
             let is_late = is_same && reader.serial < cursor.reader.serial;
-            let is_next = !is_late
-                && (id & PAGE_MASK == cursor.pages & PAGE_MASK || is_same && id & PAGE_MASK == 0);
+            let is_next =
+                !is_late && (id & PAGE_MASK == cursor.pages || is_same && id & PAGE_MASK == 0);
             if !is_next || cursor.is_finished() {
                 return Err(UNKNOWN_CURSOR.into());
             }
-            (cursor.reader, cursor.pages) = (reader, cursor.pages + 1);
+            // The count skips 0 when it wraps, or the first id would be valid again for any connection.
+            (cursor.reader, cursor.pages) = (reader, cursor.pages % PAGE_MASK + 1);
             let mut rest = &cursor.rows[cursor.page.end..];
             for _ in 0..count.unwrap_or(cursor.head.count).clamp(1, PAGE_ROWS_MAX) {
                 if !rest.is_empty() {
@@ -141,7 +142,7 @@ impl Cursors {
         if cursor.is_finished() {
             cursor.head.idle_ms = FINISHED_MS;
         }
-        let next = (!cursor.is_finished()).then_some(id & !PAGE_MASK | cursor.pages & PAGE_MASK);
+        let next = (!cursor.is_finished()).then_some(id & !PAGE_MASK | cursor.pages);
         Ok((cursor.head.clone(), cursor.rows[cursor.page.clone()].to_vec(), next))
     }
 
@@ -160,6 +161,25 @@ impl Cursors {
             self.all.retain(|_, cursor| {
                 now.saturating_sub(*cursor.idle_since.get_or_insert(now)) < cursor.head.idle_ms
             });
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_first_id_fails_on_another_connection_after_any_number_of_pages() {
+        let (mut cursors, mut rows, id) = (Cursors::default(), Vec::new(), PAGE_MASK + 1);
+        (0..5_000).for_each(|_| Row::default().write(&mut rows));
+        cursors.open(id, CursorHead::default(), &rows).unwrap();
+        for serial in 1..5_000 {
+            assert!(cursors.read(id, Reader { connection: 1, serial }, Some(1)).is_ok());
+            assert!(
+                cursors.read(id, Reader { connection: 2, serial }, Some(1)).is_err(),
+                "{serial}"
+            );
         }
     }
 }

@@ -71,6 +71,14 @@ impl<'a> SourceDocument<'a> {
         }
     }
 
+    /// Returns whether an item has the type of the index's documents, even if it is still empty.
+    pub(crate) fn has_type_of(item: ItemRef<'a>, schema: &IndexSchema) -> bool {
+        match schema.is_json {
+            true => DocumentRef::of(item.value()).is_ok(),
+            false => HashRef::of(item.value(), Millis(0)).is_ok(),
+        }
+    }
+
     /// Returns whether the document passes the index's `FILTER`.
     pub(crate) fn passes(
         self,

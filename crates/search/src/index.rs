@@ -258,6 +258,11 @@ impl SearchIndex {
         !self.marks.is_empty() || (can_backfill || self.has_garbage) && meter::free() >= SPARE_BYTES
     }
 
+    /// Returns whether any changed keys wait to be indexed.
+    pub(crate) fn has_marks(&self) -> bool {
+        !self.marks.is_empty()
+    }
+
     /// Lets a starved backfill try again.
     pub(crate) fn retry(&mut self) {
         self.backfill.iter_mut().for_each(|backfill| backfill.is_starved = false);

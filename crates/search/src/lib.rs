@@ -69,7 +69,7 @@ pub use index::IndexStatistics;
 pub use merge::merge;
 pub use row::{PartialResult, Row};
 pub use table_indexes::{
-    SearchPace, SliceOutcome, SliceRole, Uncommitted, delete_documents, describe, maintain, search,
-    with_cursors,
+    QueryId, SearchPace, SliceOutcome, SliceRole, Uncommitted, delete_documents, describe, forget,
+    maintain, prefixes, search, with_cursors,
 };
 pub use value::RowValue;

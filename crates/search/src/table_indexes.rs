@@ -22,18 +22,18 @@ use quorate_base::slots::SlotRange;
 use quorate_store::events::event;
 use quorate_store::key_state::KeyState;
 use quorate_store::table::ChangeHook;
-use quorate_store::tables::Tables;
+use quorate_store::tables::{ItemRef, Tables};
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 use std::any::Any;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// The most queries of a table whose results are kept between slices. Further queries wait.
-const RUNNING_MAX: usize = 64;
+/// The most queries of a table whose results are kept between slices. Younger queries wait.
+const RUNNING_MAX: usize = 32;
 
-/// The time in ms after which the results of a query without a further slice are dropped.
-const ABANDONED_MS: u64 = 3_000;
+/// The time in ms after which the results of a query without a further slice are dropped, because its node has failed.
+const ABANDONED_MS: u64 = 10_000;
 
 /// The time in ms between two attempts at a backfill that lacks memory.
 const RETRY_MS: u64 = 1_000;
@@ -46,13 +46,24 @@ const CHANGED_MAX: usize = 1_024;
 pub enum SearchPace {
     /// The query does one slice of work. The next call with the same `id` continues it.
     Sliced {
-        /// A random number that identifies the query.
-        id: u64,
+        /// The query.
+        id: QueryId,
         /// The use of this slice's result.
         role: SliceRole,
+        /// Whether the query has needed another slice before. It then does no work until it can keep its results.
+        is_heavy: bool,
     },
     /// The query finishes or fails at once, as in a script.
     Unpaused,
+}
+
+/// The identity of a query. All partitions prefer the query with the lower id, so the oldest one can always finish.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct QueryId {
+    /// The time at which the query began, on the clock of the client's node.
+    pub begun: Millis,
+    /// A random number.
+    pub random: u64,
 }
 
 /// The use of a slice's result, if the slice finishes its query.
@@ -94,13 +105,14 @@ struct TableIndexes {
     indexes: Vec<(Definition, SearchIndex)>,
     /// Indexes that are being freed in steps.
     dropped: Vec<SearchIndex>,
-    running: BTreeMap<u64, Running>,
+    running: BTreeMap<QueryId, Running>,
     cursors: Cursors,
     /// The time of the last retry of starved backfills, in ms.
     retried_at: u64,
 }
 
-/// A query between two slices.
+/// A query between two slices. It is kept after its result too, because it is asked again if another partition needs more
+/// slices, or if the client had to wait for the memory for that result.
 #[derive(Debug)]
 struct Running {
     schema: Arc<IndexSchema>,
@@ -109,16 +121,20 @@ struct Running {
     now: Millis,
     /// The time of the first maintenance after that slice.
     idle_since: Option<u64>,
-    /// Whether the query has returned a result. It is asked again if another partition needs more slices, or if the
-    /// client had to wait for the memory for that result.
-    is_done: bool,
 }
 
 impl ChangeHook for TableIndexes {
-    fn on_change(&mut self, key: &[u8]) {
+    fn on_change(&mut self, item: ItemRef<'_>) -> usize {
+        let (key, mut growing) = (item.key(), 0);
         for (_, index) in self.indexes.iter_mut().filter(|(_, index)| index.schema.covers(key)) {
             index.mark(key);
+            growing += usize::from(SourceDocument::has_type_of(item, &index.schema));
         }
+        growing
+    }
+
+    fn is_behind(&self) -> bool {
+        self.indexes.iter().any(|(_, index)| index.has_marks())
     }
 
     fn bytes(&self) -> usize {
@@ -238,8 +254,8 @@ pub fn search(
                 }
             }
         };
-        let id = match pace {
-            SearchPace::Sliced { id, .. } => id,
+        let (id, role, is_heavy) = match pace {
+            SearchPace::Sliced { id, role, is_heavy } => (id, role, is_heavy),
             SearchPace::Unpaused => {
                 let search = Search { definition, index, request, pace, hidden: &uncommitted.keys };
                 let outcome = search.run(tables, table, &mut QueryProgress::default())?;
@@ -256,6 +272,9 @@ pub fn search(
             .remove(&id)
             .filter(|query| Arc::ptr_eq(&query.schema, &schema) && query.now <= now);
         let is_continued = earlier.is_some();
+        if is_heavy && all.running.len() >= RUNNING_MAX && all.displaced_by(id).is_none() {
+            return Ok(SliceOutcome::Waiting);
+        }
         let mut progress = earlier.map(|query| query.progress).unwrap_or_default();
         let (definition, index) = all.find(request.index).ok_or_else(unknown)?;
         let outcome = Search { definition, index, request, pace, hidden: &[] }.run(
@@ -264,15 +283,28 @@ pub fn search(
             &mut progress,
         )?;
         let is_done = matches!(outcome, SliceOutcome::Done(_));
-        let is_prepared = matches!(pace, SearchPace::Sliced { role: SliceRole::Preparing(_), .. })
-            && outcome != SliceOutcome::Done(Vec::new());
-        if is_done && !is_continued && !is_prepared {
+        let is_preparing = matches!(role, SliceRole::Preparing(_));
+        let is_cheap = !is_preparing || outcome == SliceOutcome::Done(Vec::new());
+        if is_done && !is_continued && is_cheap {
             return Ok(outcome);
         }
-        Ok(match all.keep(id, Running { schema, progress, now, idle_since: None, is_done })? {
-            false if !is_done => SliceOutcome::Waiting,
-            _ => outcome,
-        })
+        match all.keep(id, Running { schema, progress, now, idle_since: None }) {
+            _ if is_done && !is_preparing => Ok(outcome),
+            is_kept => Ok(if is_kept? { outcome } else { SliceOutcome::Waiting }),
+        }
+    })
+}
+
+/// Drops the results of a query that has ended, so that another one can take its place.
+pub fn forget(tables: &mut Tables, table: TableIndex, id: QueryId) {
+    with_indexes(tables, table, |all, _| drop(all.running.remove(&id)));
+}
+
+/// Returns the key prefixes of an index, or none if the table has no index with this name or alias.
+pub fn prefixes(tables: &mut Tables, table: TableIndex, name: &[u8]) -> Vec<ByteBuf> {
+    with_indexes(tables, table, |all, _| {
+        let prefixes = all.find(name).map_or(&[][..], |(_, index)| &index.schema.prefixes);
+        prefixes.iter().map(|prefix| ByteBuf::from(&prefix[..])).collect()
     })
 }
 
@@ -365,22 +397,30 @@ impl TableIndexes {
         true
     }
 
-    /// Keeps a query's results for its next slice. Returns false if too many other queries are running.
-    fn keep(&mut self, id: u64, query: Running) -> SearchResult<bool> {
-        let has_room = |running: &BTreeMap<u64, Running>| {
-            meter::can_keep(
-                running.values().chain([&query]).map(|query| query.progress.bytes()).sum(),
-            )
-        };
-        if self.running.len() >= RUNNING_MAX || !has_room(&self.running) {
-            self.running.retain(|_, query| !query.is_done);
+    /// Returns the query that must give up its results if the query `id` needs the room: the youngest, unless that is
+    /// older than `id`.
+    fn displaced_by(&self, id: QueryId) -> Option<QueryId> {
+        if !enabled(Rule::OlderQueriesRunFirst) {
+            return self.running.keys().next().copied();
         }
-        if !has_room(&self.running) && !query.is_done {
-            return Err(SearchError::exhausted());
+        self.running.range(id..).next_back().map(|(id, _)| *id)
+    }
+
+    /// Keeps a query's results for its next slice. Returns false if other queries have taken the room.
+    fn keep(&mut self, id: QueryId, query: Running) -> SearchResult<bool> {
+        loop {
+            let bytes = self.running.values().chain([&query]).map(|query| query.progress.bytes());
+            let has_memory = meter::can_keep(bytes.sum());
+            if has_memory && self.running.len() < RUNNING_MAX {
+                self.running.insert(id, query);
+                return Ok(true);
+            }
+            match self.displaced_by(id) {
+                Some(other) => drop(self.running.remove(&other)),
+                None if has_memory => return Ok(false),
+                None => return Err(SearchError::exhausted()),
+            }
         }
-        let is_kept = self.running.len() < RUNNING_MAX && has_room(&self.running);
-        self.running.extend(is_kept.then_some((id, query)));
-        Ok(is_kept)
     }
 }
 

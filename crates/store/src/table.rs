@@ -162,8 +162,7 @@ pub(crate) struct Table {
     /// All segments match while no copy for that purpose is in progress.
     epochs: u8,
     hook: Option<Box<dyn ChangeHook>>,
-    /// The memory usage of the hook when it was set, in bytes.
-    hook_bytes: usize,
+    hook_memory: hook::HookMemory,
     /// Whether there is a copy or a hook. One flag for both keeps other writes at one check.
     is_observed: bool,
 }
@@ -198,6 +197,16 @@ impl Table {
         self.total.bytes
     }
 
+    /// Returns the memory usage in bytes of the items, and of the hook once it has processed all changes.
+    #[inline]
+    pub(crate) fn expected_bytes(&self) -> isize {
+        let (items, hook) = (self.total.bytes, &self.hook_memory);
+        match self.is_observed {
+            true => (items + hook.measured + hook.growth(items)) as isize,
+            false => items as isize,
+        }
+    }
+
     /// Returns the memory usage in bytes of the items whose key has an expiry.
     #[inline]
     pub(crate) fn expiring_bytes(&self) -> usize {
@@ -213,7 +222,7 @@ impl Table {
             + self.segments.capacity() * (size_of::<Segment>() + size_of::<Totals>())
             + self.slots.entries.capacity() * size_of::<u32>()
             + self.nested_bytes
-            + self.hook_bytes
+            + self.hook_memory.measured
     }
 
     /// Returns the slot directory's entry for a slot.

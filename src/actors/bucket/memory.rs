@@ -50,7 +50,7 @@ impl Bucket {
             self.core.tails.enforce(&mut self.core.partitions, all.load(Relaxed) - before);
         all.fetch_add(self.memory.tails.wrapping_sub(before), Relaxed);
         self.core.memory.set_conditions(self.setup.memory.conditions());
-        let usage = self.core.memory.measure(&mut self.core.partitions);
+        let usage = self.core.measure_memory();
         self.setup.memory.update(&self.memory.published, &usage);
         self.memory.published = usage;
         self.read_other_usage();

@@ -138,6 +138,10 @@ impl Session {
                 let Some(spec) = spec::find(argv) else { unreachable!("the command was planned") };
                 let (table, resp3, parts) = (client.table, client.resp3, work.parts.len());
                 drop(work);
+                if let Err(error) = Box::pin(self.check_definition(spec, argv)).await? {
+                    reply.error(&error);
+                    return Ok(());
+                }
                 self.worker.statistics.counters.borrow_mut().transactions += 1;
                 let command =
                     KeyedRequest::Command { spec, args: argv.into(), table, resp3, layout: None };

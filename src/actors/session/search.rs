@@ -1,9 +1,10 @@
-//! The search commands that only read. [`search::answer`] decides what to read, and this module does the I/O.
+//! The reads of the search commands. [`search::answer`] decides what to read, and this module does the I/O.
 
 use super::Session;
 use crate::actors::executor::ReplyLimit;
 use crate::actors::requester::killed;
-use quorate_base::ids::{PartitionId, TableIndex};
+use quorate_base::ids::{Millis, PartitionId, TableIndex};
+use quorate_base::rules::{Rule, enabled};
 use quorate_batch::Batch;
 use quorate_commands::argv::Argv;
 use quorate_commands::plan::RoutingContext;
@@ -17,8 +18,10 @@ use std::io;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// The time between two slices of a query that waits for something else.
-const WAIT: Duration = Duration::from_millis(5);
+/// The time between two slices of a query that waits for something else. It grows with the query's age, so that a
+/// long queue of queries leaves the CPU to those that can run.
+const WAIT_MIN: Duration = Duration::from_millis(5);
+const WAIT_MAX: Duration = Duration::from_millis(50);
 
 /// The host of one search command.
 struct ClientSearch<'s> {
@@ -51,6 +54,21 @@ impl Session {
             reply.error(&error);
         }
         host.failure.map_or(Ok(()), Err)
+    }
+
+    /// Returns the error of a command that changes an index's definition, if reads without locks show one.
+    pub(super) async fn check_definition(
+        &mut self,
+        spec: &'static Spec,
+        argv: Argv<'_>,
+    ) -> io::Result<CommandResult> {
+        let change = spec.data().and_then(|data| search::catalog_change(data.code));
+        let Some(change) = change.filter(|_| enabled(Rule::FailingDefinitionsTakeNoLocks)) else {
+            return Ok(Ok(()));
+        };
+        let mut host = ClientSearch { session: self, spec, begun: Instant::now(), failure: None };
+        let result = search::check_change(change, argv, &mut host).await;
+        host.failure.map_or(Ok(result), Err)
     }
 }
 
@@ -113,7 +131,7 @@ impl SearchHost for ClientSearch<'_> {
             return Err(TIMED_OUT);
         }
         match is_waiting {
-            true => sleep(WAIT).await,
+            true => sleep((self.begun.elapsed() / 16).clamp(WAIT_MIN, WAIT_MAX)).await,
             false => tokio::task::yield_now().await,
         }
         self.session.executor.refresh_routes();
@@ -133,6 +151,16 @@ impl SearchHost for ClientSearch<'_> {
             connection: worker.setup.hasher.digest(connection.as_flattened()),
             serial: *draws,
         }
+    }
+
+    fn begun(&self) -> Millis {
+        let age = self.begun.elapsed().as_millis() as u64;
+        Millis(self.session.worker.setup.steady().0.saturating_sub(age))
+    }
+
+    fn is_restricted(&self) -> bool {
+        let user = self.session.entry.login.user();
+        user.is_none_or(|user| user.rights().check_search(self.spec, &[b""]).is_err())
     }
 
     fn authorise(&mut self, prefixes: &[ByteBuf]) -> CommandResult {

@@ -138,6 +138,17 @@ fn transactions_scripts_and_blocking_pops_run_once() {
     }
 }
 
+/// A second execution would fail with `Index already exists`.
+#[test]
+fn index_is_created_once() {
+    Setup::new().with("partitions: 3").run(|cluster| {
+        let mut client = begin(cluster);
+        send_unanswered(cluster, &mut client, &["FT.CREATE books SCHEMA year NUMERIC", "FT._LIST"]);
+        cluster.kill(1);
+        assert_eq!(replies(&mut client, 2), r#"OK ["books"]"#);
+    });
+}
+
 #[test]
 fn long_script_runs_once() {
     setup().detects(Rule::LongScriptsHaveReceipts).run(|cluster| {

@@ -93,6 +93,31 @@ fn a_user_searches_only_indexes_whose_keys_it_may_read() {
 }
 
 #[test]
+fn a_denied_query_reveals_nothing_through_its_errors() {
+    Setup::new().with("partitions: 3").detects(Rule::SearchesAreAuthorisedFirst).run(|cluster| {
+        let (mut admin, mut user) = (cluster.connect(1), cluster.connect(1));
+        let create = "FT.CREATE secrets ON JSON PREFIX 1 secret: SCHEMA $.word AS word TAG";
+        let setup = [create, "ACL SETUSER eve on >pass ~eve:* +@all"];
+        assert_eq!(admin.pipeline(&setup), ["OK"; 2]);
+        assert_eq!(admin.call_words(&["JSON.SET", "secret:1", "$", r#"{"word":"open"}"#]), "OK");
+        assert_eq!(user.call("AUTH eve pass"), "OK");
+        // The invalid path would be noticed only when a document matches.
+        let query = "FT.SEARCH secrets @word:{op*} RETURN 1 $[";
+        assert!(admin.call(query).starts_with('-'));
+        assert!(user.call(query).starts_with("-NOPERM"));
+        assert!(user.exec(&[query]).starts_with("[-NOPERM"));
+        let moved = user.exec(&["SWAPDB 0 1", "SELECT 1", query, "SELECT 0"]);
+        assert!(moved.starts_with("[OK OK -NOPERM"), "{moved}");
+
+        assert!(user.call(create).starts_with("-NOPERM"));
+        assert!(user.call("FT.CREATE all SCHEMA word TAG").starts_with("-NOPERM"));
+        let own = ["FT.CREATE own PREFIX 1 eve: SCHEMA word TAG", "FT.SEARCH own * LIMIT 0 0"];
+        assert_eq!(user.exec(&own), "[OK [0]]");
+        assert_eq!(user.call("FT.SEARCH unknown *"), "-unknown: no such index");
+    });
+}
+
+#[test]
 fn an_index_outlasts_splits_failovers_and_restarts() {
     Setup::elastic().detects(Rule::SearchesWaitForBackfills).run(|cluster| {
         add_books(cluster, 3_000);
@@ -217,5 +242,55 @@ fn an_index_that_one_partition_has_lost_can_be_created_again() {
             add_books(cluster, 10);
             assert_eq!(client.pipeline(&[COUNT, CREATE]), ["[10]", "-Index already exists"]);
         }
+    });
+}
+
+#[test]
+fn a_failing_definition_starts_no_transaction() {
+    Setup::new().with("partitions: 3").detects(Rule::FailingDefinitionsTakeNoLocks).run(
+        |cluster| {
+            let commits = || {
+                cluster.wait_idle();
+                cluster.metric(1, "commits")
+            };
+            let (mut client, before) = (cluster.connect(1), commits());
+            assert_eq!(client.call(CREATE), "OK");
+            assert_eq!(commits(), before + 1);
+            let replies = client.pipeline(&[CREATE, "FT.DROPINDEX films", "FT.ALIASDEL library"]);
+            assert_eq!(
+                replies,
+                ["-Index already exists", "-Unknown index name", "-Alias does not exist"]
+            );
+            assert_eq!(commits(), before + 1);
+            assert_eq!(client.pipeline(&["FT.DROPINDEX books", CREATE]), ["OK"; 2]);
+        },
+    );
+}
+
+#[test]
+fn indexes_do_not_take_a_table_beyond_its_limit() {
+    let table = "tables: [{ index: 0, memory: 4MiB }]";
+    Setup::elastic().with(table).detects(Rule::WritesAreChargedForIndexes).run(|cluster| {
+        let mut client = cluster.connect(1);
+        for index in 0..50 {
+            assert_eq!(
+                client.call(&format!("FT.CREATE {index} PREFIX 1 book: SCHEMA id TAG")),
+                "OK"
+            );
+        }
+        assert_eq!(client.call("FT.SEARCH 0 * LIMIT 0 0"), "[0]");
+        // Each index would keep a copy of the value.
+        let write = |key: &str, bytes: usize| format!("HSET {key} id {key}{}", "x".repeat(bytes));
+        assert!(client.call(&write("book:large", 200_000)).starts_with("-OOM"));
+        let hidden = client.exec(&[write("book:large", 200_000), "FT.INFO unknown".into()]);
+        assert!(hidden.contains("OOM"), "{hidden}");
+        assert_eq!(client.call(&write("film:large", 200_000)), "1");
+        assert_eq!(client.call("SETRANGE book:text 200000 x"), "200001");
+
+        let writes = Vec::from_iter((0..500).map(|at| write(&format!("book:{at}"), 2_000)));
+        let admitted = client.values(&writes).iter().filter(|reply| !reply.is_error()).count();
+        assert!((2 << 20..4 << 20).contains(&(admitted * 50 * 2_000)), "{admitted} were admitted");
+        assert_eq!(client.call("FT.SEARCH 49 * LIMIT 0 0"), format!("[{admitted}]"));
+        assert_eq!(client.call("FLUSHDB"), "OK");
     });
 }

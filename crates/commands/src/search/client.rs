@@ -18,20 +18,23 @@
 use super::info::put_info;
 use super::partition::{DONE, Read, ReadScope, WAITING, decode, payloads};
 use super::rows::RowWriter;
-use super::{AGGREGATE, CURSOR_DEL, CURSOR_READ, INFO, LIST, SEARCH};
+use super::{AGGREGATE, CURSOR_DEL, CURSOR_READ, INFO, LIST, SEARCH, error_of_change};
 use crate::argv::Argv;
 use crate::error::{CommandError, CommandResult, MALFORMED_REPLY, SYNTAX};
 use crate::reply::Reply;
+use quorate_base::ids::Millis;
 use quorate_base::rules::{Rule, enabled, limit};
 use quorate_batch::OpCode;
-use quorate_search::catalog::{Definition, IndexCatalog};
+use quorate_search::catalog::{CatalogChange, Definition, IndexCatalog};
 use quorate_search::cursors::{CursorHead, PAGE_MASK, Reader};
 use quorate_search::request::{CursorOptions, SearchOutput, SearchRequest};
 use quorate_search::{
-    IndexStatistics, PartialResult, Row, SearchError, SearchPace, SliceRole, Uncommitted, merge,
+    IndexStatistics, PartialResult, QueryId, Row, SearchError, SearchPace, SliceRole, Uncommitted,
+    merge,
 };
 use quorate_store::number::parse_int;
 use serde_bytes::ByteBuf;
+use std::collections::BTreeSet;
 
 /// The time in ms after which a query without `TIMEOUT` fails. It includes any wait for an index to be built.
 const TIMEOUT_MS: u64 = 60_000;
@@ -69,8 +72,20 @@ pub trait SearchHost {
         Reader::default()
     }
 
+    /// Returns the time at which the command began. Older queries run first.
+    fn begun(&self) -> Millis {
+        Millis(0)
+    }
+
+    /// Returns whether [`SearchHost::authorise`] can fail.
+    fn is_restricted(&self) -> bool {
+        false
+    }
+
     /// Fails unless the user may read all keys with these prefixes.
-    fn authorise(&mut self, prefixes: &[ByteBuf]) -> CommandResult;
+    fn authorise(&mut self, _prefixes: &[ByteBuf]) -> CommandResult {
+        Ok(())
+    }
 }
 
 /// Runs a search command that only reads, and writes its reply.
@@ -126,6 +141,32 @@ pub async fn answer(
     Ok(())
 }
 
+/// Checks without locks whether a change of a definition would succeed.
+///
+/// # Errors
+/// Returns the reply that the change would have had at some instant during the check.
+pub async fn check_change(
+    change: CatalogChange,
+    argv: Argv<'_>,
+    host: &mut impl SearchHost,
+) -> CommandResult {
+    let args = Vec::from_iter(argv.from(1));
+    let replies = host.read(ReadScope::Each, Read::CheckChange(change), &args).await?;
+    payloads(error_of_change(&replies).map_or(&[], std::slice::from_ref)).map(drop)
+}
+
+/// Returns the key prefixes that an index has in any partition.
+pub(crate) async fn read_prefixes(
+    name: &[u8],
+    host: &mut impl SearchHost,
+) -> CommandResult<Vec<ByteBuf>> {
+    let mut all = BTreeSet::new();
+    for part in payloads(&host.read(ReadScope::Each, Read::Prefixes, &[name]).await?)? {
+        all.extend(decode::<Vec<ByteBuf>>(part)?);
+    }
+    Ok(Vec::from_iter(all))
+}
+
 fn number(arg: &[u8], error: &str) -> CommandResult<u64> {
     Ok(parse_int(arg).and_then(|number| u64::try_from(number).ok()).ok_or(error)?)
 }
@@ -157,7 +198,20 @@ async fn query(
         }
         _ => None,
     };
-    let replies = run_slices(is_aggregation, args, timeout_ms, host).await?;
+    // The errors and the duration of a query reveal whether it has matches, so a denied query must not run at all.
+    let mut authorised = None;
+    if host.is_restricted() && enabled(Rule::SearchesAreAuthorisedFirst) {
+        let prefixes = read_prefixes(request.index, host).await?;
+        host.authorise(authorised.insert(prefixes))?;
+    }
+    let id = host.random_id().map(|random| QueryId { begun: host.begun(), random });
+    let mut sliced = SlicedQuery { is_aggregation, args, authorised, id, is_heavy: false };
+    let replies = sliced.run(timeout_ms, host).await;
+    if let Some(id) = id.filter(|_| sliced.is_heavy && enabled(Rule::EndedQueriesAreForgotten)) {
+        // If this fails, the partition forgets the query a few seconds later.
+        let _ = host.read(ReadScope::Each, Read::Forget(id), &[]).await;
+    }
+    let replies = replies?;
     let parts = payloads(&replies)?.into_iter().map(|payload| PartialResult::decode(&payload[1..]));
     let parts = parts.collect::<Result<Vec<_>, _>>()?;
     let prefixes = &parts.first().ok_or(MALFORMED_REPLY)?.prefixes;
@@ -185,54 +239,76 @@ async fn query(
     Ok(())
 }
 
-/// Runs a query in all partitions, until their replies are the results of one instant.
-async fn run_slices(
+/// A query that runs in all partitions of a table.
+struct SlicedQuery<'a> {
     is_aggregation: bool,
-    args: &[&[u8]],
-    timeout_ms: u64,
-    host: &mut impl SearchHost,
-) -> CommandResult<Vec<Vec<u8>>> {
-    let (id, group) = (host.random_id(), limit(GROUP, 1));
-    let query = |role| {
-        let pace = id.map_or(SearchPace::Unpaused, |id| SearchPace::Sliced { id, role });
-        Read::Query { is_aggregation, pace, uncommitted: Uncommitted::default() }
-    };
-    let have = |replies: &[Vec<u8>], outcome| {
-        payloads(replies)
-            .map(|all| Vec::from_iter(all.iter().map(|payload| payload.first() == Some(&outcome))))
-    };
-    let mut is_ready = true;
-    if id.is_some() && host.partitions() > group {
-        let replies = host
-            .read(ReadScope::First, query(SliceRole::Preparing(host.partitions())), args)
-            .await?;
-        is_ready = payloads(&replies)? == [[DONE]];
-    }
-    loop {
-        let count = host.partitions();
-        if count > 1 && !is_ready {
-            is_ready = true;
-            for first in (0..count).step_by(group) {
-                let scope = ReadScope::Some { first, count: group };
-                let replies = host.read(scope, query(SliceRole::Preparing(count)), args).await?;
-                is_ready &= !have(&replies, DONE)?.contains(&false);
-                host.pause(have(&replies, WAITING)?.contains(&true), timeout_ms).await?;
-            }
-            continue;
-        }
-        let (role, scope) = match count {
-            1 => (SliceRole::Alone, ReadScope::Each),
-            _ if enabled(Rule::SearchesLockAllPartitions) => (SliceRole::Locked, ReadScope::Locked),
-            _ => (SliceRole::Locked, ReadScope::Each),
+    args: &'a [&'a [u8]],
+    authorised: Option<Vec<ByteBuf>>,
+    /// `None` in a program, whose queries cannot pause.
+    id: Option<QueryId>,
+    /// Whether any partition has needed more than one slice.
+    is_heavy: bool,
+}
+
+impl SlicedQuery<'_> {
+    /// Runs slices until the replies of all partitions are the results of one instant.
+    async fn run(
+        &mut self,
+        timeout_ms: u64,
+        host: &mut impl SearchHost,
+    ) -> CommandResult<Vec<Vec<u8>>> {
+        let have = |replies: &[Vec<u8>], outcome| {
+            payloads(replies).map(|all| {
+                Vec::from_iter(all.iter().map(|payload| payload.first() == Some(&outcome)))
+            })
         };
-        let replies = host.read(scope, query(role), args).await?;
-        let are_done = have(&replies, DONE)?;
-        is_ready = !are_done.contains(&false);
-        // If the only partition has been split meanwhile, its children have answered at different instants.
-        if is_ready && (id.is_none() || role == SliceRole::Locked || are_done.len() == 1) {
-            return Ok(replies);
+        let (group, mut is_ready) = (limit(GROUP, 1), true);
+        if self.id.is_some() && host.partitions() > group {
+            let slice = self.slice(SliceRole::Preparing(host.partitions()));
+            is_ready = payloads(&host.read(ReadScope::First, slice, self.args).await?)? == [[DONE]];
+            self.is_heavy = !is_ready;
         }
-        host.pause(have(&replies, WAITING)?.contains(&true), timeout_ms).await?;
+        loop {
+            let count = host.partitions();
+            if count > 1 && !is_ready {
+                is_ready = true;
+                for first in (0..count).step_by(group) {
+                    let scope = ReadScope::Some { first, count: group };
+                    let replies = host
+                        .read(scope, self.slice(SliceRole::Preparing(count)), self.args)
+                        .await?;
+                    is_ready &= !have(&replies, DONE)?.contains(&false);
+                    host.pause(have(&replies, WAITING)?.contains(&true), timeout_ms).await?;
+                }
+                continue;
+            }
+            let (role, scope) = match count {
+                1 => (SliceRole::Alone, ReadScope::Each),
+                _ if enabled(Rule::SearchesLockAllPartitions) => {
+                    (SliceRole::Locked, ReadScope::Locked)
+                }
+                _ => (SliceRole::Locked, ReadScope::Each),
+            };
+            let replies = host.read(scope, self.slice(role), self.args).await?;
+            let are_done = have(&replies, DONE)?;
+            is_ready = !are_done.contains(&false);
+            // If the only partition has been split meanwhile, its children have answered at different instants.
+            if is_ready && (self.id.is_none() || role == SliceRole::Locked || are_done.len() == 1) {
+                return Ok(replies);
+            }
+            self.is_heavy = true;
+            host.pause(have(&replies, WAITING)?.contains(&true), timeout_ms).await?;
+        }
+    }
+
+    fn slice(&self, role: SliceRole) -> Read {
+        let sliced = |id| SearchPace::Sliced { id, role, is_heavy: self.is_heavy };
+        Read::Query {
+            is_aggregation: self.is_aggregation,
+            pace: self.id.map_or(SearchPace::Unpaused, sliced),
+            uncommitted: Uncommitted::default(),
+            authorised: self.authorised.clone(),
+        }
     }
 }
 

@@ -15,10 +15,10 @@ use crate::reply::{read_array, read_bulk};
 use quorate_base::ids::{PartitionId, TableIndex};
 use quorate_batch::{Batch, OpHead};
 use quorate_cluster::slots::SlotMap;
-use quorate_search::catalog::UNKNOWN_INDEX;
+use quorate_search::catalog::{CatalogChange, IndexCatalog, UNKNOWN_INDEX};
 use quorate_search::cursors::{CursorHead, Reader};
 use quorate_search::request::SearchRequest;
-use quorate_search::{SearchPace, SliceOutcome, Uncommitted, with_cursors};
+use quorate_search::{QueryId, SearchPace, SliceOutcome, Uncommitted, with_cursors};
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 
@@ -41,6 +41,8 @@ pub enum Read {
     Catalog,
     /// Returns the definition and the figures of the index that the argument names.
     Describe,
+    /// Returns the key prefixes of the index that the argument names, or none if there is no such index.
+    Prefixes,
     /// Runs a query, or one slice of it, with the arguments that the client has sent.
     Query {
         /// Whether the command is `FT.AGGREGATE`.
@@ -49,7 +51,11 @@ pub enum Read {
         pace: SearchPace,
         /// The changes of the program that runs the query.
         uncommitted: Uncommitted,
+        /// The prefixes that the index may have, unless the user may read all keys.
+        authorised: Option<Vec<ByteBuf>>,
     },
+    /// Drops the results that a query has left between its slices.
+    Forget(QueryId),
     /// Keeps the rows in the argument, as the cursor with this id.
     OpenCursor(u64, CursorHead),
     /// Returns a cursor's next page.
@@ -63,6 +69,8 @@ pub enum Read {
     },
     /// Deletes a cursor, and returns whether it existed.
     CloseCursor(u64),
+    /// Fails if this change with the client's arguments would fail. Changes nothing.
+    CheckChange(CatalogChange),
 }
 
 /// The partitions to which a [`Read`] goes.
@@ -170,7 +178,15 @@ fn run(call: &mut Call<'_>) -> CommandResult {
         Read::Describe => {
             encode(&quorate_search::describe(tables, table, first).ok_or(UNKNOWN_INDEX)?)
         }
-        Read::Query { is_aggregation, pace, uncommitted } => {
+        Read::Prefixes => encode(&quorate_search::prefixes(tables, table, first)),
+        Read::Query { is_aggregation, pace, uncommitted, authorised } => {
+            if let Some(authorised) = authorised
+                && !quorate_search::prefixes(tables, table, first)
+                    .iter()
+                    .all(|one| authorised.contains(one))
+            {
+                return Err("TRYAGAIN the index was replaced during the query".into());
+            }
             let request =
                 SearchRequest::parse(is_aggregation, &Vec::from_iter(call.args.iter().skip(1)))?;
             match quorate_search::search(tables, table, &request, pace, &uncommitted)? {
@@ -182,6 +198,10 @@ fn run(call: &mut Call<'_>) -> CommandResult {
                 SliceOutcome::Waiting => vec![WAITING],
             }
         }
+        Read::Forget(id) => {
+            quorate_search::forget(tables, table, id);
+            Vec::new()
+        }
         Read::OpenCursor(id, head) => {
             encode(&with_cursors(tables, table, |all| all.open(id, head, first))?)
         }
@@ -191,6 +211,11 @@ fn run(call: &mut Call<'_>) -> CommandResult {
             encode(&(head, ByteBuf::from(rows), next))
         }
         Read::CloseCursor(id) => encode(&with_cursors(tables, table, |all| all.close(id))),
+        Read::CheckChange(change) => {
+            let catalog = IndexCatalog::decode(tables.index_definitions(table))?;
+            catalog.change(change, &Vec::from_iter(call.args.iter().skip(1)))?;
+            Vec::new()
+        }
     };
     crate::call::reserve(payload.len())?;
     call.reply.array(1);

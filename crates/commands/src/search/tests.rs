@@ -1,5 +1,6 @@
 //! Compares searches with a scan of the keys, while other operations run between their slices.
 
+use super::partition::{DONE, PAUSED, WAITING};
 use super::{Read, ReadRequest, ReadScope, SearchHost, answer, payloads};
 use crate::argv::ArgvBuf;
 use crate::error::CommandResult;
@@ -13,12 +14,13 @@ use quorate_base::slots::{SlotRange, slot_of};
 use quorate_batch::machine::StateMachine;
 use quorate_batch::{Batch, OpHead};
 use quorate_resp::Value;
+use quorate_search::{QueryId, SearchPace, SliceRole};
 use quorate_store::tables::{KeyHasher, Savepoint, Tables};
-use serde_bytes::ByteBuf;
 use std::collections::BTreeMap;
 
 const SEEDS: u64 = 30;
 const KEYS: usize = 120;
+const READS_MAX: usize = 5_000;
 const CREATE: &str = "ft.create i PREFIX 1 doc: SCHEMA tag TAG n NUMERIC text TEXT v VECTOR FLAT 6 TYPE UINT8 DIM 1 DISTANCE_METRIC L2";
 const WORDS: [&str; 5] = ["red", "green", "running", "runs", "shoe"];
 
@@ -319,19 +321,18 @@ impl SearchHost for World {
     }
 
     async fn pause(&mut self, _: bool, _: u64) -> CommandResult {
+        if self.reads >= READS_MAX {
+            return Err(super::TIMED_OUT);
+        }
         (0..self.rng.usize(..3)).for_each(|_| self.change());
         if let Some(key) = self.victims.pop_if(|_| self.rng.u8(..4) == 0) {
             self.call(&format!("del {key}"), false);
         }
-        if self.reads < 5_000 { Ok(()) } else { Err(super::TIMED_OUT) }
+        Ok(())
     }
 
     fn random_id(&mut self) -> Option<u64> {
         Some(self.rng.u64(..))
-    }
-
-    fn authorise(&mut self, _: &[ByteBuf]) -> CommandResult {
-        Ok(())
     }
 }
 
@@ -373,7 +374,6 @@ fn the_comparison_with_a_scan_finds_each_deliberate_bug() {
         Rule::SearchesWaitForBackfills,
         Rule::SearchesHideExpiredKeys,
         Rule::SlicesSeeNewDocuments,
-        Rule::SlicesReplaceDeadHits,
         Rule::SplitsKeepMarks,
         Rule::MergesBackfillUnindexedKeys,
         Rule::SearchesLockAllPartitions,
@@ -436,4 +436,89 @@ fn a_long_query_advances_by_many_rows_in_each_slice() {
         "1 n 4000"
     );
     assert!(world.reads < 50, "{} slices", world.reads);
+}
+
+/// Runs one slice of a query that began at a time, and returns the first byte of its reply.
+fn slice(world: &mut World, begun: u64, role: SliceRole, authorised: Option<&str>) -> u8 {
+    payloads(&[reply_to_slice(world, begun, role, authorised)]).map_or(b'-', |all| all[0][0])
+}
+
+fn reply_to_slice(
+    world: &mut World,
+    begun: u64,
+    role: SliceRole,
+    authorised: Option<&str>,
+) -> Vec<u8> {
+    let id = QueryId { begun: Millis(begun), random: 0 };
+    let read = Read::Query {
+        is_aggregation: false,
+        pace: SearchPace::Sliced { id, role, is_heavy: true },
+        uncommitted: Default::default(),
+        authorised: authorised.map(|prefix| vec![prefix.as_bytes().to_vec().into()]),
+    };
+    let args = Vec::from_iter("i red NOCONTENT SORTBY n LIMIT 0 1".split(' ').map(str::as_bytes));
+    run(&mut world.partitions[0].1, world.now, &ReadRequest::new(&read, &args).0, ReadRequest::SPEC)
+}
+
+/// Returns a partition in which a query for `red` needs many slices.
+fn world_with_red_documents() -> World {
+    use_small_limits();
+    let mut world = world_with(&[CREATE]);
+    // The first query creates the index. Later documents fill its segments in order, unlike those of a backfill.
+    assert_eq!(slice(&mut world, 0, SliceRole::Alone, None), DONE);
+    (0..1_000).for_each(|at| drop(world.call(&format!("hset doc:{at:03} text red n {at}"), false)));
+    world
+}
+
+/// Random changes rarely hit the best match of a segment whose next match is also the next best of all.
+#[test]
+fn a_match_that_is_deleted_between_slices_is_replaced_by_the_next_of_its_segment() {
+    let finds_next = || {
+        let world = &mut world_with_red_documents();
+        while slice(world, 0, SliceRole::Preparing(2), None) == PAUSED {}
+        world.call("del doc:000", false);
+        while slice(world, 0, SliceRole::Locked, None) == PAUSED {}
+        String::from_utf8_lossy(&reply_to_slice(world, 0, SliceRole::Locked, None))
+            .contains("doc:001")
+    };
+    assert!(finds_next());
+    assert!(!broken(Rule::SlicesReplaceDeadHits, finds_next));
+}
+
+#[test]
+fn the_oldest_queries_finish_however_many_others_run() {
+    let outcomes = || {
+        let world = &mut world_with_red_documents();
+        let mut prepare = |begun| slice(world, begun, SliceRole::Preparing(2), None);
+        assert!((0..10_000).take_while(|_| prepare(1) == PAUSED).count() > 2);
+        let (youngest, oldest) = ((2..100).map(&mut prepare).fold(0, |_, last| last), prepare(0));
+        [youngest, oldest, slice(world, 1, SliceRole::Locked, None)]
+    };
+    assert_eq!(outcomes(), [WAITING, PAUSED, DONE]);
+    assert_eq!(broken(Rule::OlderQueriesRunFirst, outcomes), [PAUSED; 3]);
+}
+
+#[test]
+fn queries_that_time_out_make_room_for_others() {
+    let next_outcome = || {
+        let world = &mut world_with_red_documents();
+        let argv = ArgvBuf::from_iter(["ft.search", "i", "red"]);
+        for _ in 0..100 {
+            world.reads = READS_MAX;
+            let mut out = Vec::new();
+            let reply = &mut Reply::new(&mut out, false);
+            let result = answer(super::SEARCH, argv.argv(), world, reply).now_or_never();
+            assert_eq!(result, Some(Err(super::TIMED_OUT)));
+        }
+        slice(world, 1, SliceRole::Alone, None)
+    };
+    assert_eq!(next_outcome(), PAUSED);
+    assert_eq!(broken(Rule::EndedQueriesAreForgotten, next_outcome), WAITING);
+}
+
+#[test]
+fn a_query_does_not_run_on_an_index_with_other_prefixes_than_were_authorised() {
+    let world = &mut world_with(&[CREATE]);
+    let outcomes = ["doc:", "own:"].map(|prefix| slice(world, 0, SliceRole::Alone, Some(prefix)));
+    assert_eq!(outcomes, [DONE, b'-']);
 }

@@ -6,15 +6,16 @@
 use super::{AbortReason, Workspace};
 use crate::argv::Argv;
 use crate::error::{CommandError, CommandResult};
+use crate::plan::{Plan, plan};
 use crate::reply::Reply;
 use crate::routing::RoutingContext;
 use crate::search::{self, Read, ReadRequest, ReadScope, SearchHost, payloads};
-use crate::spec::Redis;
+use crate::spec::{Redis, Spec};
 use futures::FutureExt;
 use quorate_base::ids::{Millis, PartitionId};
 use quorate_base::rules::{Rule, enabled};
 use quorate_batch::machine::StateMachine;
-use quorate_batch::source::KeySource;
+use quorate_batch::source::{KeySource, SwappedSource};
 use quorate_batch::{Batch, OpCode, OpHead};
 use quorate_search::Uncommitted;
 use quorate_search::catalog::{CatalogChange, IndexCatalog};
@@ -36,10 +37,29 @@ struct ProgramSearch<'s> {
 }
 
 impl Workspace {
-    /// Returns the key prefixes of the index that the last command has read, which the user must be allowed to read.
-    /// The caller must check them before it passes the command's reply on.
-    pub fn take_searched_prefixes(&mut self) -> Vec<ByteBuf> {
-        std::mem::take(&mut self.searched_prefixes)
+    /// Returns the key prefixes of the index that a command would read, if it reads one. The caller must check that the
+    /// user may read their keys, before it executes the command.
+    ///
+    /// # Errors
+    /// As for [`Workspace::execute`].
+    pub fn searched_prefixes(
+        &mut self,
+        spec: &Spec,
+        argv: Argv<'_>,
+        place: &RoutingContext<'_>,
+        source: &mut dyn KeySource,
+    ) -> Result<Vec<ByteBuf>, AbortReason> {
+        if !spec.data().is_some_and(|data| search::reads_index(data.code))
+            || !matches!(plan(spec, argv, place), Plan::Search)
+        {
+            return Ok(Vec::new());
+        }
+        let source = &mut SwappedSource(source, self.swaps.unwrap_or_default());
+        let mut host = ProgramSearch::new(self, place, source)?;
+        match search::read_prefixes(argv.get(1), &mut host).now_or_never() {
+            Some(Ok(prefixes)) => Ok(prefixes),
+            _ => Err(host.aborted.unwrap_or(AbortReason::LimitExceeded)),
+        }
     }
 
     pub(super) fn execute_search(
@@ -50,13 +70,7 @@ impl Workspace {
         source: &mut dyn KeySource,
         reply: &mut Reply<'_>,
     ) -> Result<(), AbortReason> {
-        let timestamp = super::whole::open(place.partitions().iter(), source)?
-            .into_iter()
-            .max()
-            .unwrap_or_default();
-        self.searched_prefixes.clear();
-        let mut host =
-            ProgramSearch { workspace: self, place, source, timestamp, slices: 0, aborted: None };
+        let mut host = ProgramSearch::new(self, place, source)?;
         let result = match search::catalog_change(code) {
             Some(change) => host.change(code, change, argv).map(|()| reply.ok()),
             None => match search::answer(code, argv, &mut host, reply).now_or_never() {
@@ -73,7 +87,18 @@ impl Workspace {
     }
 }
 
-impl ProgramSearch<'_> {
+impl<'s> ProgramSearch<'s> {
+    /// Opens all partitions of the selected table.
+    fn new(
+        workspace: &'s mut Workspace,
+        place: &'s RoutingContext<'s>,
+        source: &'s mut dyn KeySource,
+    ) -> Result<ProgramSearch<'s>, AbortReason> {
+        let timestamps = super::whole::open(place.partitions().iter(), source)?;
+        let timestamp = timestamps.into_iter().max().unwrap_or_default();
+        Ok(ProgramSearch { workspace, place, source, timestamp, slices: 0, aborted: None })
+    }
+
     /// Converts the end of the run into an error that no client sees.
     fn or_abort<T>(&mut self, result: Result<T, AbortReason>) -> CommandResult<T> {
         result.map_err(|reason| {
@@ -195,7 +220,7 @@ impl SearchHost for ProgramSearch<'_> {
         if !changes.is_emptied {
             let uncommitted = Uncommitted { catalog: changes.definitions.map(ByteBuf::from), keys };
             replies.extend(self.read_partitions(
-                &Read::Query { is_aggregation, pace, uncommitted },
+                &Read::Query { is_aggregation, pace, uncommitted, authorised: None },
                 args,
                 ReadScope::Each,
             )?);
@@ -210,10 +235,5 @@ impl SearchHost for ProgramSearch<'_> {
 
     fn random_id(&mut self) -> Option<u64> {
         None
-    }
-
-    fn authorise(&mut self, prefixes: &[ByteBuf]) -> CommandResult {
-        self.workspace.searched_prefixes.extend_from_slice(prefixes);
-        Ok(())
     }
 }

@@ -48,6 +48,11 @@ impl Indexing {
         }
     }
 
+    /// Indexes all changed keys, so that a measurement of the tables includes their entries.
+    pub(super) fn catch_up<M: StateMachine>(&mut self, partitions: &mut PartitionSet<M>) {
+        self.maintain(partitions, self.maintained_at);
+    }
+
     #[cold]
     fn maintain<M: StateMachine>(&mut self, partitions: &mut PartitionSet<M>, now: u64) {
         let is_time = now >= self.sliced_at + SLICE_PERIOD_MS;

@@ -68,7 +68,7 @@ impl Table {
             copies: Vec::new(),
             epochs: 0,
             hook: None,
-            hook_bytes: 0,
+            hook_memory: Default::default(),
             is_observed: false,
         };
         let mut next = 0;

@@ -239,10 +239,15 @@ impl Keyspace {
         Some(self.table(table)?.lookahead(hash))
     }
 
-    /// Returns the size of each client table's items.
+    /// Returns the size of each client table's items, with an estimate for its indexes.
     pub fn sizes(&self) -> TableSizes {
-        let size = |table: &Table| table.item_bytes() as isize;
-        TableSizes(std::array::from_fn(|at| self.tables[at].as_deref().map_or(0, size)))
+        let size = |at: usize| self.tables[at].as_deref().map_or(0, Table::expected_bytes);
+        TableSizes(std::array::from_fn(size))
+    }
+
+    /// Returns the size of all items in bytes.
+    pub fn item_bytes(&self) -> usize {
+        self.tables.iter().flatten().map(|table| table.item_bytes()).sum()
     }
 
     /// Returns the memory usage in bytes of the tables that have not been cleared.
