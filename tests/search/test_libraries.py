@@ -54,4 +54,8 @@ def test_redis_om():
 
 def test_redisvl():
     files = "llmcache embedcache message_history semantic_router query aggregation search_index".split()
-    assert run("redisvl-0.30.0", " ".join(f"tests/integration/test_{name}.py" for name in files), partitions=3) == (298, [])
+    files = " ".join(f"tests/integration/test_{name}.py" for name in files)
+    # These tests compare the scores of seven documents with random keys. Each partition has its own word counts.
+    scored, failed = run("redisvl-0.30.0", f"{files} -k word_weights", partitions=1)
+    assert failed == []
+    assert run("redisvl-0.30.0", f"{files} -k not(word_weights)", partitions=3) == (298 - scored, [])
