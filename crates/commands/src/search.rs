@@ -117,8 +117,10 @@ pub fn catalog_change(code: OpCode) -> Option<CatalogChange> {
     })
 }
 
-/// Returns the key prefixes of the index that a command would create. The user must be allowed to read all their keys,
-/// or it could slow down the writes of other users, and use up their memory.
+/// Returns the key prefixes of the index that a command would create.
+///
+/// The user must be allowed to read all keys with these prefixes. An index over the keys of other users would slow down
+/// their writes, and make each write need more memory.
 pub fn created_prefixes(spec: &Spec, argv: Argv<'_>) -> Vec<Vec<u8>> {
     match spec.data() {
         Some(data) if data.code == CREATE => {

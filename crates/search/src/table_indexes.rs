@@ -32,7 +32,8 @@ use std::sync::Arc;
 /// The most queries of a table whose results are kept between slices. Younger queries wait.
 const RUNNING_MAX: usize = 32;
 
-/// The time in ms after which the results of a query without a further slice are dropped, because its node has failed.
+/// The time in ms after which a partition drops the state of a query that has had no further slice. Only a failed node
+/// leaves such state behind. The time must exceed one round of all running queries, or a busy node would lose their work.
 const ABANDONED_MS: u64 = 10_000;
 
 /// The time in ms between two attempts at a backfill that lacks memory.
@@ -111,8 +112,10 @@ struct TableIndexes {
     retried_at: u64,
 }
 
-/// A query between two slices. It is kept after its result too, because it is asked again if another partition needs more
-/// slices, or if the client had to wait for the memory for that result.
+/// The state of a query between two slices.
+///
+/// The partition keeps this state until the client's node calls [`forget`], even after the query has returned a result.
+/// The node repeats the last slice if another partition has paused, or if the node had no memory for the result.
 #[derive(Debug)]
 struct Running {
     schema: Arc<IndexSchema>,

@@ -1,4 +1,4 @@
-//! The reads of the search commands. [`search::answer`] decides what to read, and this module does the I/O.
+//! Sends the reads of the search commands to the partitions. [`search::answer`] chooses the reads.
 
 use super::Session;
 use crate::actors::executor::ReplyLimit;
@@ -18,8 +18,8 @@ use std::io;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// The time between two slices of a query that waits for something else. It grows with the query's age, so that a
-/// long queue of queries leaves the CPU to those that can run.
+/// The bounds on the delay before a waiting query tries again. The delay is 1/16 of the query's age, because hundreds of
+/// queries that retry every 5 ms would take CPU time from the running queries.
 const WAIT_MIN: Duration = Duration::from_millis(5);
 const WAIT_MAX: Duration = Duration::from_millis(50);
 

@@ -82,7 +82,8 @@ pub trait SearchHost {
         false
     }
 
-    /// Fails unless the user may read all keys with these prefixes.
+    /// Fails unless the user may read all keys with these prefixes. A script or transaction needs no check here, because
+    /// its host authorises each command before executing it.
     fn authorise(&mut self, _prefixes: &[ByteBuf]) -> CommandResult {
         Ok(())
     }

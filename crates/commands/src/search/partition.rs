@@ -51,7 +51,8 @@ pub enum Read {
         pace: SearchPace,
         /// The changes of the program that runs the query.
         uncommitted: Uncommitted,
-        /// The prefixes that the index may have, unless the user may read all keys.
+        /// The prefixes that the user has been authorised to read, or `None` if the user may read all keys. The
+        /// partition checks them, because an alias can move to another index after the authorisation.
         authorised: Option<Vec<ByteBuf>>,
     },
     /// Drops the results that a query has left between its slices.

@@ -464,7 +464,7 @@ fn reply_to_slice(
 fn world_with_red_documents() -> World {
     use_small_limits();
     let mut world = world_with(&[CREATE]);
-    // The first query creates the index. Later documents fill its segments in order, unlike those of a backfill.
+    // Create the index with a query first. A backfill would add the documents in hash order, not in the order of writes.
     assert_eq!(slice(&mut world, 0, SliceRole::Alone, None), DONE);
     (0..1_000).for_each(|at| drop(world.call(&format!("hset doc:{at:03} text red n {at}"), false)));
     world
