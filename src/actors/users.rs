@@ -71,6 +71,8 @@ pub struct UserStore {
     is_formed: bool,
     is_installing: bool,
     is_querying_catalog: bool,
+    /// Whether the worker threads get revisions only as they reach the file.
+    is_withholding: bool,
 }
 
 /// Provides the router at startup.
@@ -113,6 +115,7 @@ impl UserStore {
             is_formed: false,
             is_installing: false,
             is_querying_catalog: false,
+            is_withholding: false,
         };
         store.update_settings();
         store.set_known(known);
@@ -188,7 +191,11 @@ impl UserStore {
             );
         }
         self.record_events(&earlier);
-        // A revocation must not wait for the disk.
+        // After a restart, the only voter trusts its file until it has loaded the catalog, so a user
+        // that it refused before writing the file could log in again. One of several voters asks the
+        // others instead, and a revocation must not wait for its disk.
+        self.is_withholding |= maps::is_stored(&self.config)
+            && self.router.as_ref().is_some_and(|router| router.map().voters().eq([self.node]));
         self.update_workers();
         self.install(ctx);
         self.broadcast(Some((self.clock)()));
@@ -280,6 +287,9 @@ impl UserStore {
     }
 
     fn update_workers(&self) {
+        if self.is_withholding {
+            return;
+        }
         for bucket in self.router.iter().flat_map(|router| &router.buckets) {
             bucket.do_send(SetUsers(Some((self.users(), self.lease.deadlines()))));
         }
@@ -337,10 +347,8 @@ impl DurableCopy for UserStore {
 
     /// Writes the revision, and waits until all worker threads enforce it.
     fn persist(&self, users: Arc<Users>) -> LocalBoxFuture<'static, ()> {
-        // This message carries no lease, because it may be overtaken while it waits for mailbox
-        // space.
-        let buckets = self.router.iter().flat_map(|router| &router.buckets);
-        let applied = join_all(buckets.map(|bucket| bucket.send(SetUsers(None))));
+        let router = self.router.clone();
+        let withheld = self.is_withholding.then(|| (self.users(), self.lease.deadlines()));
         let (dir, is_joining) = (self.config.data_dir(self.node), self.is_joining);
         // A cluster without logs would lose the node's keys, and has no moves that could wait.
         let stop = maps::is_stored(&self.config).then_some(self.stop);
@@ -350,11 +358,18 @@ impl DurableCopy for UserStore {
             }
             maps::write_record(&dir, USERS, &users.text().0)
         });
-        Box::pin(async { futures::future::join(applied, written).await.1 })
+        Box::pin(async move {
+            written.await;
+            // This message may be overtaken while it waits for mailbox space, so it carries users
+            // only while `update_workers` sends none.
+            let buckets = router.iter().flat_map(|router| &router.buckets);
+            join_all(buckets.map(|bucket| bucket.send(SetUsers(withheld.clone())))).await;
+        })
     }
 
     fn on_installed(&mut self, users: &Arc<Users>, _: &mut Context<Self>) {
         self.lease.mark_durable(users.revision());
+        self.is_withholding &= self.uninstalled().is_some();
         self.broadcast(None);
         self.acknowledge();
         self.update_workers();

@@ -1,5 +1,6 @@
 //! What a node must have on its disk before it relies on it.
 
+use crate::plan::CLIENT_PORT;
 use crate::scripted::{Cluster, Condition, Rule, Setup, TIMEOUT, ms, seconds};
 
 /// The number of power losses in a scenario. Each one spares an unsynced change half of the time.
@@ -77,6 +78,40 @@ fn users_survive_a_power_loss() {
             cycle_power(cluster);
             assert_eq!(cluster.call(1, &format!("AUTH user{number} password")), "OK");
         }
+    });
+}
+
+/// Cuts the power as soon as a user's removal shows, and tries to log in during the restart. The
+/// catalog has a change before the file of users has it, and a restarted node checks passwords with
+/// that file until it has loaded the catalog.
+fn assert_visible_removal_survives(cluster: &Cluster) {
+    let (mut admin, mut app) = (cluster.connect(1), cluster.connect(1));
+    assert_eq!(admin.call("ACL SETUSER app on >password ~* +@all"), "OK");
+    assert_eq!(app.call("AUTH app password"), "OK");
+    cluster.impose(1, Condition::SlowDisk);
+    admin.send("ACL DELUSER app");
+    assert_eq!(app.reply(), "(disconnected)");
+
+    cluster.cut_power(&[1]);
+    cluster.launch(1);
+    cluster.step_until("node 1 listens", || cluster.try_connect(1, CLIENT_PORT).is_ok());
+    let reply = cluster.call(1, "AUTH app password");
+    assert!(reply.starts_with("-WRONGPASS"), "{reply}");
+    cluster.lift(1, Condition::SlowDisk);
+}
+
+#[test]
+fn removed_user_cannot_log_in_while_a_single_node_restarts() {
+    single_node().run(assert_visible_removal_survives);
+}
+
+#[test]
+fn removed_user_cannot_log_in_while_the_only_voter_restarts() {
+    single_node().run(|cluster| {
+        cluster.set_yaml(&cluster.yaml_of(&[1, 2], "partitions: 2\ndefaults: { replicas: 1 }"));
+        cluster.admin("apply");
+        assert_visible_removal_survives(cluster);
+        cluster.skip_final_checks("node 2 never starts");
     });
 }
 
