@@ -8,7 +8,7 @@
 //! argument order. `MSET a 1 a 2` therefore leaves 2, and `DEL a a` counts 1. A [`ReplyLayout`]
 //! records where each operation's reply belongs in the final reply.
 
-use super::argv::{Argv, table_index};
+use super::argv::Argv;
 use super::command::{
     AclCommand, BLOCKING, CommandGroup, Data, Merge, NEEDS_ORDER, NodeFn, PubSubCall, Run,
     ScriptCommand, SessionFn, Spec, Split, TableScope, WRITE,
@@ -20,7 +20,7 @@ pub use super::routing::{ReplyLayout, RoutingContext};
 use super::scan::ClusterScan;
 use super::spec::Redis;
 use super::streams::read::XreadRequest;
-use super::{blocking_plan, cluster, codes, eventual, sort};
+use super::{blocking_plan, cluster, codes, eventual, rename, sort};
 use quorate_base::ids::{PartitionId, Slot, TableIndex};
 use quorate_batch::machine::StateMachine;
 use quorate_batch::refusal::Refusal;
@@ -156,7 +156,7 @@ pub fn plan(spec: &Spec, argv: Argv<'_>, place: &RoutingContext<'_>) -> Plan {
     let swaps = matches!(data.split, Split::AllPartitions { over: TableScope::Two, .. });
     let eventual = |table| place.slot_map.is_eventual(table);
     if is_eventual && spec.has(NEEDS_ORDER)
-        || swaps && swapped(argv).is_some_and(|(one, two)| eventual(one) || eventual(two))
+        || swaps && swapped(argv).is_ok_and(|tables| tables.into_iter().any(eventual))
     {
         return Plan::Rejected(format!(
             "ERR {} is not supported on eventual tables: replicas share no common point in time",
@@ -196,18 +196,17 @@ pub fn plan(spec: &Spec, argv: Argv<'_>, place: &RoutingContext<'_>) -> Plan {
                     return all_partitions(spec, data, merge, locked, partitions, argv, place);
                 }
                 TableScope::Two => match swapped(argv) {
-                    Some((one, other)) if !place.slot_map.share_partitions(one, other) => {
+                    Ok([one, other]) if !place.slot_map.share_partitions(one, other) => {
                         return Plan::Rejected(format!(
                             "ERR cannot swap tables {one} and {other}: they have different storage classes or placements"
                         ).into());
                     }
                     // If either table is closed, the request must be addressed to it.
-                    Some((one, other)) => match place.slot_map.partitions_of(other) {
+                    Ok([one, other]) => match place.slot_map.partitions_of(other) {
                         closed if closed.first().is_closed() => closed,
                         _ => place.slot_map.partitions_of(one),
                     },
-                    // The table numbers are invalid. The partitions report the error.
-                    None => place.partitions(),
+                    Err(error) => return Plan::Rejected(error),
                 },
             };
             return all_partitions(spec, data, merge, locked, partitions.iter(), argv, place);
@@ -530,7 +529,7 @@ fn quorum_refusal(spec: &Spec, argv: Argv<'_>, replicas: u8) -> Option<CommandEr
     )
 }
 
-/// Returns the two tables of a `SWAPDB` request, or `None` if either is invalid.
-fn swapped(argv: Argv<'_>) -> Option<(TableIndex, TableIndex)> {
-    Some((table_index(argv.get(1)).ok()?, table_index(argv.get(2)).ok()?))
+/// Returns the two tables of a `SWAPDB` request, or the error for an invalid one.
+fn swapped(argv: Argv<'_>) -> Result<[TableIndex; 2], CommandError> {
+    rename::tables_to_swap([argv.get(1), argv.get(2)])
 }

@@ -158,8 +158,12 @@ pub fn swapped_tables(op: &quorate_batch::Op<'_>) -> Option<[quorate_base::ids::
     (op.head.code == codes::SWAPDB).then(|| Some([table(0)?, table(1)?]))?
 }
 
-fn swapdb(call: &mut Call<'_>) -> CommandResult {
-    let tables = [0, 1].map(|index| table_index(call.args.get(index)));
+/// Parses the arguments of `SWAPDB`.
+///
+/// # Errors
+/// When either is not the number of a table.
+pub(crate) fn tables_to_swap(args: [&[u8]; 2]) -> CommandResult<[TableIndex; 2]> {
+    let tables = args.map(table_index);
     // Check that both arguments are integers before checking that either is in range.
     for (table, which) in tables.iter().zip(["first", "second"]) {
         if table.as_ref().is_err_and(|error| *error != NO_TABLE) {
@@ -167,6 +171,11 @@ fn swapdb(call: &mut Call<'_>) -> CommandResult {
         }
     }
     let [Ok(one), Ok(other)] = tables else { return Err(NO_TABLE) };
+    Ok([one, other])
+}
+
+fn swapdb(call: &mut Call<'_>) -> CommandResult {
+    let [one, other] = tables_to_swap([call.args.get(0), call.args.get(1)])?;
     call.tables.swap(one, other);
     call.reply.ok();
     Ok(())

@@ -367,6 +367,8 @@ fn commands_across_strong_and_eventual_tables_are_rejected() {
             let script = "redis.call('select', 2) return redis.call('flushdb')";
             assert!(client.call_words(&["EVAL", script, "0"]).contains("eventual tables"));
             assert_eq!(client.pipeline(&["INCR key", "SELECT 2"]), ["2", "OK"]);
+            assert_eq!(client.call("SWAPDB 0 -1"), "-ERR DB index is out of range");
+            assert_eq!(client.exec(&["SWAPDB x 0"]), "[-ERR invalid first DB index]");
 
             // A quorum that can never be reached is rejected before the command runs.
             assert_eq!(client.call_words(&["V.SET", "key", "", "x", "WRITE", "3"]), "OK");
