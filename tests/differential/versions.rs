@@ -115,6 +115,11 @@ fn idempotent_producers_and_released_entries_match_redis() {
         // The longest released entry comes first.
         "XREADGROUP|GROUP|g|d|CLAIM|500000|COUNT|2|STREAMS|s|>",
         "XPENDING|s|g|-|+|9",
+        "INCREX|n|BYFLOAT|2|LBOUND|inf|SATURATE",
+        "INCREX|n|BYFLOAT|2|UBOUND|-inf",
+        "INCREX|n|BYFLOAT|2|LBOUND|inf|UBOUND|inf|SATURATE",
+        "INCREX|n|BYFLOAT|2|LBOUND|-inf|UBOUND|-inf",
+        "INCREX|n|BYFLOAT|2|LBOUND|-inf|UBOUND|inf",
     ];
     if !is_installed(REDIS) {
         eprintln!("SKIPPED: {REDIS} is not installed");

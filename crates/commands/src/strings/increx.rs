@@ -180,9 +180,13 @@ fn apply<N: Counter>(
     increment: &[u8],
 ) -> CommandResult {
     let increment = N::parse_increment(increment)?;
-    let bound = |name: &str, text: Option<&[u8]>, limit: N| match text {
-        Some(text) => N::parse_bound(text).ok_or_else(|| format!("ERR {name} {}", N::INVALID)),
-        None => Ok(limit),
+    // An infinite bound is stored as the nearest finite value, with a sign that orders it beyond
+    // that value. A finite bound has the sign 0.
+    let bound = |name: &str, text: Option<&[u8]>, limit: N| -> CommandResult<(N, i8)> {
+        let Some(text) = text else { return Ok((limit, 0)) };
+        let value = N::parse_bound(text).ok_or_else(|| format!("ERR {name} {}", N::INVALID))?;
+        let sign = if text.starts_with(b"-") { -1 } else { 1 };
+        Ok((value, if is_infinite(text) { sign } else { 0 }))
     };
     let [least, greatest] = N::limits();
     let lower = bound("LBOUND", options.lower, least)?;
@@ -198,16 +202,19 @@ fn apply<N: Counter>(
         Some(item) => (N::parse_value(item.value().string()?)?, item.expires().is_some()),
         None => (N::zero(), false),
     };
-    let (after, is_inside) = match before.plus(&increment) {
-        Some(sum) if sum < lower => (lower, false),
-        Some(sum) if sum > upper => (upper, false),
-        Some(sum) => (sum, true),
+    let ((after, infinity), is_inside) = match before.plus(&increment) {
+        Some(sum) if sum < lower.0 => (lower, false),
+        Some(sum) if sum > upper.0 => (upper, false),
+        Some(sum) => ((sum, 0), true),
         None if increment < N::zero() => (lower, false),
         None => (upper, false),
     };
     if !is_inside && !options.saturate {
         put_result(&mut call.reply, &before, &N::zero());
         return Ok(());
+    }
+    if infinity != 0 {
+        return Err("ERR applied increment would be Infinity".into());
     }
     let applied = after.minus(&before).ok_or("ERR applied increment would overflow")?;
     let text = after.text();
