@@ -890,6 +890,7 @@ const STREAMS: &[Row] = &[
         "xnack",
         &[
             "stream group SILENT|FAIL|FATAL IDS 3 old old old RETRYCOUNT,few? FORCE?",
+            "stream group SILENT|FAIL|FATAL IDS 1 old FORCE?",
             "! stream group FAIL FORCE? IDS s old old*",
         ],
     ),

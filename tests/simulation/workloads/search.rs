@@ -142,7 +142,7 @@ async fn transfer_and_sum(mut client: Client) -> Checked {
     let mut has_index = false;
     while client.proceed().await? {
         if !has_index {
-            let accounts = (0..ACCOUNTS).map(|number| format!("HSETNX account:{number} balance 0"));
+            let accounts = (0..ACCOUNTS).map(|number| format!("HSETNX wallet:{number} balance 0"));
             let lines = accounts.chain(["FT.CREATE accounts SCHEMA balance NUMERIC".into()]);
             has_index = client
                 .call(Request::transaction(lines.map(Request::new)).allowing(NO_INDEX))
@@ -160,7 +160,7 @@ async fn transfer_and_sum(mut client: Client) -> Checked {
         } else {
             let amount = 1 + client.rng.below(100) as i64;
             let lines = [amount, -amount].map(|amount| {
-                format!("HINCRBY account:{} balance {amount}", client.rng.below(ACCOUNTS))
+                format!("HINCRBY wallet:{} balance {amount}", client.rng.below(ACCOUNTS))
             });
             let request = Request::atomic(lines.map(Request::new), &mut client.rng);
             client.call(request).await?;
