@@ -184,11 +184,10 @@ fn long_name_or_padded_json_hides_no_target() {
 #[test]
 fn application_user_writes_no_record_of_the_class_that_has_flushall() {
     Setup::new().run(|cluster| {
-        assert_eq!(cluster.call(1, "ACL SETUSER app on >pw ~* +@all -@dangerous +swapdb"), "OK");
+        assert_eq!(cluster.call(1, "ACL SETUSER app on >pw ~* +@all -@dangerous +flushdb"), "OK");
         assert_eq!(cluster.call(1, "FLUSHALL"), "OK");
         let mut app = cluster.connect(1);
-        let commands =
-            ["SCRIPT FLUSH", "FUNCTION FLUSH", "FUNCTION DELETE x", "SWAPDB a b", "SYNC"];
+        let commands = ["SCRIPT FLUSH", "FUNCTION FLUSH", "FUNCTION DELETE x", "FLUSHDB x", "SYNC"];
         app.pipeline(&[&["AUTH app pw"], &commands[..]].concat());
         cluster.advance(ms(1_000));
         assert_eq!(records(cluster, "--by app").len(), commands.len());
