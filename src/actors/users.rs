@@ -28,7 +28,7 @@ use futures::future::{LocalBoxFuture, join_all};
 use quorate_acl::edit::Declarations;
 use quorate_acl::lease::{Freshness, ROUND_MS, UsersGossip, UsersLease};
 use quorate_acl::user::DEFAULT;
-use quorate_acl::users::{UserMap, Users};
+use quorate_acl::users::{Revision, UserMap, Users};
 use quorate_base::error::{Error, Result};
 use quorate_base::ids::{NodeId, Now};
 use quorate_cluster::map::{ClusterMap, MemberState};
@@ -57,8 +57,13 @@ pub struct UserStore {
     /// The users declared in this node's configuration, for as long as they are pending. `None` once
     /// a revision in the catalog includes them.
     declared: Option<Arc<Declarations>>,
-    /// The users in force: `known` with `declared` applied.
+    /// The latest users: `known` with `declared` applied.
     effective: Arc<Users>,
+    /// The users that the worker threads have. They lag behind `effective` only while
+    /// `waits_for_disk` is set, and never go back.
+    enforced: Arc<Users>,
+    /// The revision in the file.
+    stored: Revision,
     /// The settings in force: the node's configuration with the overrides in `known` applied.
     settings: Settings,
     lease: UsersLease,
@@ -71,8 +76,19 @@ pub struct UserStore {
     is_formed: bool,
     is_installing: bool,
     is_querying_catalog: bool,
-    /// Whether the worker threads get revisions only as they reach the file.
-    is_withholding: bool,
+    /// Whether a revision must be in the file before the worker threads get it.
+    ///
+    /// After a restart, the only voter trusts its file until it has loaded the catalog, so a user
+    /// that it refused before writing the file could log in again. One of several voters must not
+    /// wait, because the others can acknowledge a change without it.
+    waits_for_disk: bool,
+}
+
+/// A revision on its way to the file.
+pub(super) struct PendingRevision {
+    known: Arc<Users>,
+    /// The same revision with the declarations that were pending when the write began.
+    effective: Arc<Users>,
 }
 
 /// Provides the router at startup.
@@ -110,15 +126,18 @@ impl UserStore {
             disk,
             known: Arc::default(),
             effective: Arc::default(),
+            enforced: Arc::default(),
+            stored: known.revision(),
             settings: Settings::default(),
             changes: Changes::default(),
             is_formed: false,
             is_installing: false,
             is_querying_catalog: false,
-            is_withholding: false,
+            waits_for_disk: false,
         };
         store.update_settings();
         store.set_known(known);
+        store.enforced = store.effective.clone();
         if store.is_exposed && is_open(&store.config, node, &store.effective) {
             log::warn!(
                 target: "access",
@@ -154,7 +173,7 @@ impl UserStore {
 
     /// Returns the users in force.
     pub fn users(&self) -> Arc<Users> {
-        self.effective.clone()
+        self.enforced.clone()
     }
 
     fn set_known(&mut self, mut users: Users) {
@@ -191,11 +210,6 @@ impl UserStore {
             );
         }
         self.record_events(&earlier);
-        // After a restart, the only voter trusts its file until it has loaded the catalog, so a user
-        // that it refused before writing the file could log in again. One of several voters asks the
-        // others instead, and a revocation must not wait for its disk.
-        self.is_withholding |= maps::is_stored(&self.config)
-            && self.router.as_ref().is_some_and(|router| router.map().voters().eq([self.node]));
         self.update_workers();
         self.install(ctx);
         self.broadcast(Some((self.clock)()));
@@ -280,15 +294,18 @@ impl UserStore {
         let members =
             map.members.iter().map(|(node, one)| (*node, one.state != MemberState::Joining));
         self.lease.set_members(self.node, members, map.voters_revision);
+        self.waits_for_disk = maps::is_stored(&self.config) && map.voters().eq([self.node]);
     }
 
     fn is_confirmed(&self) -> bool {
         self.lease.deadlines().at((self.clock)()) == Freshness::Confirmed
     }
 
-    fn update_workers(&self) {
-        if self.is_withholding {
-            return;
+    /// Sends the users and their lease to the worker threads. Nothing else does, so the updates
+    /// arrive in order.
+    fn update_workers(&mut self) {
+        if !self.waits_for_disk || self.stored == self.known.revision() {
+            self.enforced = self.effective.clone();
         }
         for bucket in self.router.iter().flat_map(|router| &router.buckets) {
             bucket.do_send(SetUsers(Some((self.users(), self.lease.deadlines()))));
@@ -334,45 +351,47 @@ fn check_single_node(config: &Config, node: NodeId, users: &Users) -> Result<()>
 }
 
 impl DurableCopy for UserStore {
-    type Record = Users;
+    type Record = PendingRevision;
 
     fn is_installing(&mut self) -> &mut bool {
         &mut self.is_installing
     }
 
-    fn uninstalled(&self) -> Option<Arc<Users>> {
-        let is_newer = self.known.revision() > self.lease.durable_revision();
-        (is_newer && self.router.is_some()).then(|| self.known.clone())
+    fn uninstalled(&self) -> Option<Arc<PendingRevision>> {
+        let is_due = self.known.revision() > self.stored && self.router.is_some();
+        let (known, effective) = (self.known.clone(), self.effective.clone());
+        is_due.then(|| Arc::new(PendingRevision { known, effective }))
     }
 
-    /// Writes the revision, and waits until all worker threads enforce it.
-    fn persist(&self, users: Arc<Users>) -> LocalBoxFuture<'static, ()> {
-        let router = self.router.clone();
-        let withheld = self.is_withholding.then(|| (self.users(), self.lease.deadlines()));
+    fn persist(&self, pending: Arc<PendingRevision>) -> LocalBoxFuture<'static, ()> {
         let (dir, is_joining) = (self.config.data_dir(self.node), self.is_joining);
         // A cluster without logs would lose the node's keys, and has no moves that could wait.
         let stop = maps::is_stored(&self.config).then_some(self.stop);
-        let written = write_or_stop(self.disk.clone(), stop, move || {
+        Box::pin(write_or_stop(self.disk.clone(), stop, move || {
             if is_joining {
                 private::replace(&NodeDisk, &dir.join(JOINING), b"")?;
             }
-            maps::write_record(&dir, USERS, &users.text().0)
-        });
-        Box::pin(async move {
-            written.await;
-            // This message may be overtaken while it waits for mailbox space, so it carries users
-            // only while `update_workers` sends none.
-            let buckets = router.iter().flat_map(|router| &router.buckets);
-            join_all(buckets.map(|bucket| bucket.send(SetUsers(withheld.clone())))).await;
-        })
+            maps::write_record(&dir, USERS, &pending.known.text().0)
+        }))
     }
 
-    fn on_installed(&mut self, users: &Arc<Users>, _: &mut Context<Self>) {
-        self.lease.mark_durable(users.revision());
-        self.is_withholding &= self.uninstalled().is_some();
-        self.broadcast(None);
-        self.acknowledge();
+    /// Reports the revision as durable once all worker threads enforce it too.
+    fn on_installed(&mut self, pending: &Arc<PendingRevision>, ctx: &mut Context<Self>) {
+        let revision = pending.known.revision();
+        self.stored = revision;
+        if revision > self.enforced.revision() {
+            self.enforced = pending.effective.clone();
+        }
         self.update_workers();
+        // This message carries no users, because it may be overtaken while it waits for mailbox
+        // space.
+        let buckets = self.router.iter().flat_map(|router| &router.buckets);
+        let applied = join_all(buckets.map(|bucket| bucket.send(SetUsers(None))));
+        ctx.spawn(applied.into_actor(self).map(move |_, store, _| {
+            store.lease.mark_durable(revision);
+            store.broadcast(None);
+            store.acknowledge();
+        }));
     }
 }
 
@@ -404,12 +423,14 @@ impl Handler<SetMap> for UserStore {
     type Result = ();
 
     fn handle(&mut self, SetMap { map, config, .. }: SetMap, _: &mut Context<Self>) {
-        self.set_members(&map);
         if config.schema() != self.config.schema() {
             self.config =
                 Arc::new(Config::clone(&self.config).with_schema(config.schema().clone()));
             self.update_settings();
         }
+        self.set_members(&map);
+        // The only voter's lease never ends, so the workers must learn of new voters at once.
+        self.update_workers();
     }
 }
 

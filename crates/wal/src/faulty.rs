@@ -352,6 +352,9 @@ impl Disk for FaultyDisk {
     fn create(&self, path: &Path) -> io::Result<FaultyFile> {
         let mut state = self.state();
         state.operate()?;
+        if state.dirs.contains(path) {
+            return Err(io::ErrorKind::IsADirectory.into());
+        }
         let node = state.new_node();
         state.nodes.insert(node, Inode::default());
         state.rename(dir_of(path), None, Some((path.to_owned(), node)));

@@ -1,7 +1,10 @@
 //! What a node must have on its disk before it relies on it.
 
+use super::membership::wait_healthy;
 use crate::plan::CLIENT_PORT;
 use crate::scripted::{Cluster, Condition, Rule, Setup, TIMEOUT, ms, seconds};
+use quorate_wal::Disk;
+use std::path::Path;
 
 /// The number of power losses in a scenario. Each one spares an unsynced change half of the time.
 const POWER_LOSSES: u32 = 12;
@@ -112,6 +115,32 @@ fn removed_user_cannot_log_in_while_the_only_voter_restarts() {
         cluster.admin("apply");
         assert_visible_removal_survives(cluster);
         cluster.skip_final_checks("node 2 never starts");
+    });
+}
+
+/// Node 1 still waits for its file of users when it stops being the only voter. From then on the
+/// others can acknowledge a change without it, so it must apply that change at once.
+#[test]
+fn user_is_removed_from_a_former_only_voter_that_cannot_write_its_users() {
+    single_node().run(|cluster| {
+        let mut app = cluster.connect(1);
+        assert_eq!(cluster.call(1, "ACL SETUSER app on >password ~* +@all"), "OK");
+        assert_eq!(app.call("AUTH app password"), "OK");
+        (2..=3).for_each(|id| drop(cluster.machine(id)));
+        cluster.set_yaml(&cluster.yaml_of(&[1, 2, 3], "partitions: 2\ndefaults: { replicas: 3 }"));
+        cluster.admin("apply");
+        // A directory in the place of the temporary file fails the writes of the users alone.
+        cluster.disk(1).make_dir(Path::new("/data/node-1/users.new")).unwrap();
+        let reply = cluster.call(1, "ACL SETUSER other");
+        assert!(reply.starts_with("-UNKNOWN"), "{reply}");
+
+        (2..=3).for_each(|id| cluster.launch(id));
+        wait_healthy(cluster);
+        assert_eq!(cluster.call(2, "ACL DELUSER app"), "1");
+        let reply = cluster.call(1, "AUTH app password");
+        assert!(reply.starts_with("-WRONGPASS"), "{reply}");
+        assert_eq!(app.reply(), "(disconnected)");
+        cluster.skip_final_checks("node 1 can never write its users");
     });
 }
 
