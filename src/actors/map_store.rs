@@ -16,13 +16,14 @@ mod seals;
 
 use self::changes::Changes;
 use self::disk_alarm::DiskMeasured;
-use super::catalog::{DurableCopy, write_or_stop};
+use super::catalog::{CatalogClient, DurableCopy, write_or_stop};
 use super::env::NodeEnv;
 use super::maps;
 use super::thread::Thread;
 use crate::actors::messages::bucket::{DisconnectClients, ReportLeaders};
 use crate::actors::messages::map_store::{Formed, MapReceived, Reachable, Removed, Supports};
 use crate::actors::messages::replica_manager::ReplicaEvent;
+use crate::actors::messages::users::ReadStoredRevision;
 use crate::actors::metrics::LatestDiskUsage;
 use crate::actors::router::Router;
 use crate::actors::wal_writer::{ReadGeneration, SyncLog};
@@ -36,6 +37,7 @@ use quorate_cluster::map::controller::Controller;
 use quorate_cluster::map::pending_split::{Repartition, SplitPhase};
 use quorate_cluster::map::reports::{PollReport, ReportDetails};
 use quorate_cluster::map::{ClusterMap, MapMessage, MemberState};
+use quorate_commands::catalog::CatalogRecord;
 use quorate_commands::node_query::ShutdownMode;
 use quorate_config::{Config, Node};
 use quorate_wire::Packet;
@@ -43,10 +45,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
 /// The interval between two rounds while no move is in progress.
 const IDLE_ROUND: Duration = Duration::from_secs(1);
+
+/// The interval at which a node that becomes the only voter checks its file of users.
+const USERS_POLL: Duration = Duration::from_millis(100);
 
 /// How long a drained or vacated node keeps its clients, so that the Sentinels can redirect them.
 const REDIRECT_TIME: Duration = Duration::from_secs(1);
@@ -306,6 +311,19 @@ impl MapStore {
     }
 }
 
+/// Waits until the node's file of users is as new as the catalog.
+///
+/// The only voter trusts that file after a restart, so it must hold every change that the departed
+/// voters have acknowledged. If the file cannot be written, the UserStore stops the node.
+async fn await_stored_users(router: Arc<Router>) {
+    let catalog = CatalogClient::once(&router);
+    while let Ok(stored) = router.users.send(ReadStoredRevision).await
+        && !matches!(catalog.newer(CatalogRecord::Users, stored, |_| Some(())).await, Ok(None))
+    {
+        sleep(USERS_POLL).await;
+    }
+}
+
 impl DurableCopy for MapStore {
     type Record = ClusterMap;
 
@@ -322,14 +340,26 @@ impl DurableCopy for MapStore {
             return Box::pin(async {});
         }
         let (dir, stop) = (self.setup.config.data_dir(self.own()), self.setup.env.stop);
-        Box::pin(write_or_stop(self.setup.disk.clone(), Some(stop), move || {
+        // A node that has only guessed the earlier map cannot find the catalog with it.
+        let has_earlier = self.stored > 0 || self.published > 0;
+        let is_alone = |map: &ClusterMap| map.voters().eq([self.own()]);
+        let becomes_only_voter =
+            |router: &Arc<Router>| has_earlier && is_alone(&map) && !is_alone(&router.map());
+        let users_stored = self.router.clone().filter(becomes_only_voter).map(await_stored_users);
+        let written = write_or_stop(self.setup.disk.clone(), Some(stop), move || {
             let written = maps::write(&dir, &map);
             // Even the reserved space is used up, so waiting would not help.
             if let Err(error @ Error::DiskFull(_)) = &written {
                 stop(&error.to_string());
             }
             written
-        }))
+        });
+        Box::pin(async {
+            if let Some(users_stored) = users_stored {
+                users_stored.await;
+            }
+            written.await;
+        })
     }
 
     /// Passes the map to the other actors.

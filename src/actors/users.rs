@@ -20,7 +20,7 @@ use super::thread::Thread;
 use super::wal_writer::Stop;
 use crate::actors::messages::bucket::{SetMap, SetUsers};
 use crate::actors::messages::console::Occurred;
-use crate::actors::messages::users::{Formed, Linked, UsersMessage};
+use crate::actors::messages::users::{Formed, Linked, ReadStoredRevision, UsersMessage};
 use crate::actors::router::Router;
 use actix::fut::{ActorFutureExt, WrapFuture};
 use actix::{Actor, AsyncContext, Context, Handler, Message};
@@ -171,9 +171,9 @@ impl UserStore {
         Ok(known)
     }
 
-    /// Returns the users in force.
+    /// Returns the latest users.
     pub fn users(&self) -> Arc<Users> {
-        self.enforced.clone()
+        self.effective.clone()
     }
 
     fn set_known(&mut self, mut users: Users) {
@@ -308,7 +308,7 @@ impl UserStore {
             self.enforced = self.effective.clone();
         }
         for bucket in self.router.iter().flat_map(|router| &router.buckets) {
-            bucket.do_send(SetUsers(Some((self.users(), self.lease.deadlines()))));
+            bucket.do_send(SetUsers(Some((self.enforced.clone(), self.lease.deadlines()))));
         }
     }
 
@@ -441,6 +441,14 @@ impl Handler<Formed> for UserStore {
         self.is_formed = true;
         self.refresh_from_catalog(ctx);
         self.declare(ctx);
+    }
+}
+
+impl Handler<ReadStoredRevision> for UserStore {
+    type Result = u64;
+
+    fn handle(&mut self, _: ReadStoredRevision, _: &mut Context<Self>) -> u64 {
+        self.stored.number
     }
 }
 

@@ -14,7 +14,7 @@ use tokio::sync::oneshot;
 address! {
     /// The address of the UserStore.
     UserStoreAddress:
-    Change, FollowPrimary, Formed, Linked, Reload, Save, SetMap, UsersMessage,
+    Change, FollowPrimary, Formed, Linked, ReadStoredRevision, Reload, Save, SetMap, UsersMessage,
 }
 
 /// A notification that the cluster is formed, so the catalog can be queried.
@@ -26,6 +26,11 @@ pub struct Formed;
 #[derive(Message)]
 #[rtype(result = "()")]
 pub struct Linked(pub NodeId);
+
+/// Requests the number of the revision that the node's file of users holds.
+#[derive(Message)]
+#[rtype(result = "u64")]
+pub struct ReadStoredRevision;
 
 /// A message about users from another node.
 #[derive(Message)]

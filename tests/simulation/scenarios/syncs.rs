@@ -1,6 +1,6 @@
 //! What a node must have on its disk before it relies on it.
 
-use super::membership::wait_healthy;
+use super::membership::{decommission, wait_healthy};
 use crate::plan::CLIENT_PORT;
 use crate::scripted::{Cluster, Condition, Rule, Setup, TIMEOUT, ms, seconds};
 use quorate_wal::Disk;
@@ -118,6 +118,12 @@ fn removed_user_cannot_log_in_while_the_only_voter_restarts() {
     });
 }
 
+/// Makes node 1 fail to write its users, and no other file. A directory takes the place of the
+/// temporary file.
+fn fail_writes_of_users(cluster: &Cluster) {
+    cluster.disk(1).make_dir(Path::new("/data/node-1/users.new")).unwrap();
+}
+
 /// Node 1 still waits for its file of users when it stops being the only voter. From then on the
 /// others can acknowledge a change without it, so it must apply that change at once.
 #[test]
@@ -129,8 +135,7 @@ fn user_is_removed_from_a_former_only_voter_that_cannot_write_its_users() {
         (2..=3).for_each(|id| drop(cluster.machine(id)));
         cluster.set_yaml(&cluster.yaml_of(&[1, 2, 3], "partitions: 2\ndefaults: { replicas: 3 }"));
         cluster.admin("apply");
-        // A directory in the place of the temporary file fails the writes of the users alone.
-        cluster.disk(1).make_dir(Path::new("/data/node-1/users.new")).unwrap();
+        fail_writes_of_users(cluster);
         let reply = cluster.call(1, "ACL SETUSER other");
         assert!(reply.starts_with("-UNKNOWN"), "{reply}");
 
@@ -140,6 +145,30 @@ fn user_is_removed_from_a_former_only_voter_that_cannot_write_its_users() {
         let reply = cluster.call(1, "AUTH app password");
         assert!(reply.starts_with("-WRONGPASS"), "{reply}");
         assert_eq!(app.reply(), "(disconnected)");
+        cluster.skip_final_checks("node 1 can never write its users");
+    });
+}
+
+/// Nodes 2 and 3 acknowledge a removal that node 1 cannot store, and then leave. As the only voter,
+/// node 1 would trust its outdated file after a restart.
+#[test]
+fn node_with_outdated_users_on_disk_does_not_become_the_only_voter() {
+    Setup::new().with("partitions: 2").run(|cluster| {
+        assert_eq!(cluster.call(1, "ACL SETUSER app on >password ~* +@all"), "OK");
+        fail_writes_of_users(cluster);
+        assert_eq!(cluster.call(2, "ACL DELUSER app"), "1");
+        cluster.set_yaml(&cluster.yaml_of(&[1, 2, 3], "partitions: 2\ndefaults: { replicas: 1 }"));
+        cluster.admin("apply --force");
+        decommission(cluster, &[3]);
+        cluster.admin("decommission 2 --no-wait");
+        cluster.wait_for_exit(2);
+        cluster.advance(seconds(5));
+
+        cluster.kill(1);
+        cluster.launch(1);
+        cluster.advance(seconds(5));
+        let reply = cluster.call(1, "AUTH app password");
+        assert!(reply.starts_with("-WRONGPASS"), "{reply}");
         cluster.skip_final_checks("node 1 can never write its users");
     });
 }
