@@ -317,9 +317,12 @@ impl MapStore {
 /// voters have acknowledged. If the file cannot be written, the UserStore stops the node.
 async fn await_stored_users(router: Arc<Router>) {
     let catalog = CatalogClient::once(&router);
-    while let Ok(stored) = router.users.send(ReadStoredRevision).await
-        && !matches!(catalog.newer(CatalogRecord::Users, stored, |_| Some(())).await, Ok(None))
-    {
+    while let Ok(stored) = router.users.send(ReadStoredRevision).await {
+        if let Some(stored) = stored
+            && let Ok(None) = catalog.newer(CatalogRecord::Users, stored, |_| Some(())).await
+        {
+            return;
+        }
         sleep(USERS_POLL).await;
     }
 }

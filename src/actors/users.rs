@@ -445,10 +445,10 @@ impl Handler<Formed> for UserStore {
 }
 
 impl Handler<ReadStoredRevision> for UserStore {
-    type Result = u64;
+    type Result = Option<u64>;
 
-    fn handle(&mut self, _: ReadStoredRevision, _: &mut Context<Self>) -> u64 {
-        self.stored.number
+    fn handle(&mut self, _: ReadStoredRevision, _: &mut Context<Self>) -> Option<u64> {
+        (self.stored == self.known.revision()).then_some(self.stored.number)
     }
 }
 

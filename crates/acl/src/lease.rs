@@ -161,6 +161,8 @@ impl UsersLease {
             self.joining.extend((!is_voter).then_some(node));
         }
         self.voters_revision = voters_revision;
+        // The last member has nobody to catch up with.
+        self.recovering.take_if(|_| self.others.is_empty());
     }
 
     /// Returns the state of each voter other than this node.

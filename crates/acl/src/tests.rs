@@ -504,3 +504,14 @@ fn a_confirmed_node_has_every_acknowledged_change() {
         "the check detects a wait that is too short"
     );
 }
+
+#[test]
+fn node_without_stored_users_is_confirmed_once_it_is_the_last_member() {
+    let (own, other, now) = (NodeId(1), NodeId(2), Now::default().plus(1));
+    let mut lease = UsersLease::new([other].into_iter(), Revision::default());
+    // A joining node may have users that this one has lost with its disk.
+    lease.set_members(own, [(own, true), (other, false)].into_iter(), 1);
+    assert_ne!(lease.deadlines().at(now), Freshness::Confirmed);
+    lease.set_members(own, [(own, true)].into_iter(), 2);
+    assert_eq!(lease.deadlines().at(now), Freshness::Confirmed);
+}

@@ -27,9 +27,10 @@ pub struct Formed;
 #[rtype(result = "()")]
 pub struct Linked(pub NodeId);
 
-/// Requests the number of the revision that the node's file of users holds.
+/// Requests the number of the revision that the node's file of users holds. The reply is `None`
+/// while a newer one waits for the disk.
 #[derive(Message)]
-#[rtype(result = "u64")]
+#[rtype(result = "Option<u64>")]
 pub struct ReadStoredRevision;
 
 /// A message about users from another node.
