@@ -152,10 +152,10 @@ pub(super) fn authorise(
     argv: Argv<'_>,
     state: &mut State,
     worker: &WorkerState,
-    reply: &mut Reply<'_>,
+    out: &mut Vec<u8>,
 ) -> Result<(), Denied> {
     if !state.guard.surely_allows(spec, argv) {
-        check_rules(spec, argv, state, worker, reply)?;
+        check_rules(spec, argv, state, worker, out)?;
     }
     if worker.pauses.applies_to(spec, state.queue.as_ref())
         && !std::mem::take(&mut state.passes_pause)
@@ -173,7 +173,7 @@ pub(super) fn authorise(
         || !worker.node.accepts_all()
         || spec.flags & CLUSTER_MODE != 0;
     match is_unusual {
-        true => check_connection(spec, argv, state, worker, reply),
+        true => check_connection(spec, argv, state, worker, out),
         false => Ok(()),
     }
 }
@@ -201,7 +201,7 @@ fn check_connection(
     argv: Argv<'_>,
     state: &mut State,
     worker: &WorkerState,
-    reply: &mut Reply<'_>,
+    out: &mut Vec<u8>,
 ) -> Result<(), Denied> {
     let checked = check_state(spec, argv, &state.client, worker);
     if let Some(queue) = &mut state.queue {
@@ -215,7 +215,7 @@ fn check_connection(
         }
     }
     checked.map_err(|error| {
-        reply.error(&error);
+        Reply::new(out, state.client.resp3).error(&error);
         Denied::Answered
     })
 }
@@ -248,12 +248,14 @@ pub(super) fn check_state(
 
 /// Checks a request against the rules of the client's user. A request that may need a majority is
 /// deferred while the users are unconfirmed.
+#[cold]
+#[inline(never)]
 fn check_rules(
     spec: &'static Spec,
     argv: Argv<'_>,
     state: &mut State,
     worker: &WorkerState,
-    reply: &mut Reply<'_>,
+    out: &mut Vec<u8>,
 ) -> Result<(), Denied> {
     let State { guard, queue, client, .. } = state;
     let needs_majority = || needs_majority(spec, client.table, worker);
@@ -267,7 +269,7 @@ fn check_rules(
         worker.logins.deny(denial, if queue.is_some() { "multi" } else { "toplevel" }, client);
     }
     worker.statistics.reject(spec);
-    reply.error(&error);
+    Reply::new(out, client.resp3).error(&error);
     queue.iter_mut().for_each(Queue::mark_aborted);
     if spec.is_exec() {
         state.queue = None;

@@ -16,7 +16,7 @@ use crate::metrics::CommandClass;
 use quorate_base::size::ARGUMENT_BYTES;
 use quorate_batch::OpHead;
 use quorate_batch::machine::Scope;
-use quorate_commands::argv::Argv;
+use quorate_commands::argv::{Argv, ArgvBuf};
 use quorate_commands::client::{Client, SessionAction};
 use quorate_commands::gate::waits_for_exec;
 use quorate_commands::plan::{self, Plan, RoutingContext};
@@ -72,7 +72,7 @@ impl Session {
                 && !may_follow_script(argv, self.worker.monitors.any())
                 || self.state.watching.is_pending() && !self.state.watching.may_accompany(argv)
             {
-                self.held = argv.from(0).collect();
+                self.held = copy_for_next_round(argv);
                 next = Next::Flush;
                 break;
             }
@@ -85,7 +85,7 @@ impl Session {
             self.state.client.begin_reply();
             let request = request(argv, &mut self.state, &self.worker, &mut self.executor);
             if let Some(waits @ Next::Defer(_)) = request {
-                self.held = argv.from(0).collect();
+                self.held = copy_for_next_round(argv);
                 next = waits;
                 break;
             }
@@ -174,12 +174,12 @@ fn request(
     worker: &Rc<WorkerState>,
     executor: &mut Executor,
 ) -> Option<Next> {
-    let mut reply = Reply::new(executor.round.immediate(), state.client.resp3);
-    let Some(spec) = quorate_commands::resolve(argv, state.client.is_cluster_mode, &mut reply)
-    else {
+    let is_plain = |spec: &&Spec| spec.accepts_arity(argv.len()) && spec.subcommands().is_empty();
+    let plain = spec::lookup(argv.name()).filter(is_plain);
+    let Some(spec) = plain.or_else(|| resolve_other(argv, &state.client, executor)) else {
         return reject_unresolved(argv, state, worker, executor);
     };
-    match authorise(spec, argv, state, worker, &mut reply) {
+    match authorise(spec, argv, state, worker, executor.round.immediate()) {
         Ok(()) => state.client.usage.commands += 1,
         Err(Denied::Answered) => return answered(worker, None, executor),
         Err(Denied::Deferred(deferral)) => return Some(Next::Defer(deferral)),
@@ -205,6 +205,26 @@ fn request(
     executor.round.op(worker.routes.of(head.partition), head, argv.from(1));
     count_operation(spec, head, &mut state.client, worker);
     None
+}
+
+/// Resolves a subcommand, or writes the error for an invalid request.
+#[cold]
+#[inline(never)]
+fn resolve_other(
+    argv: Argv<'_>,
+    client: &Client,
+    executor: &mut Executor,
+) -> Option<&'static Spec> {
+    let mut reply = Reply::new(executor.round.immediate(), client.resp3);
+    quorate_commands::resolve(argv, client.is_cluster_mode, &mut reply)
+}
+
+/// Copies a request that must wait. Inlined, this rare step would take registers from the loop that
+/// every request passes.
+#[cold]
+#[inline(never)]
+fn copy_for_next_round(argv: Argv<'_>) -> ArgvBuf {
+    argv.from(0).collect()
 }
 
 /// Completes the rejection of a request with an unknown name or a wrong number of arguments.

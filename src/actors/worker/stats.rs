@@ -126,6 +126,7 @@ impl Statistics {
     }
 
     /// Applies `note` to the statistics of a command that has no opcode.
+    #[inline(never)]
     fn note_by_spec(&self, spec: &'static Spec, note: &dyn Fn(&mut CommandStats)) {
         note(self.calls.borrow_mut().entry(SpecKey(spec)).or_default());
     }
