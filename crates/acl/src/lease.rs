@@ -161,7 +161,7 @@ impl UsersLease {
             self.joining.extend((!is_voter).then_some(node));
         }
         self.voters_revision = voters_revision;
-        // The last member has nobody to catch up with.
+        // Recovery waits for responses from other members, so it could never end without them.
         self.recovering.take_if(|_| self.others.is_empty());
     }
 
