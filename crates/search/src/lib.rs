@@ -22,7 +22,7 @@
 //! meanwhile dies in its old segment, and reappears in the newest one. The slice that finds all results up to date
 //! is the query's instant.
 //!
-//! Each partition returns a [`PartialResult`]. The client's node [merges](merge) them, and runs the steps of an
+//! Each partition returns a [`PartialResult`]. The client's node [merges](merge()) them, and runs the steps of an
 //! aggregation.
 //!
 //! | Modules | Subject |
