@@ -26,6 +26,10 @@ const REPEATS: usize = 20_000;
 const SPARED: &str = "flushall flushdb swapdb migrate del unlink shutdown debug client|pause acl|load pfselftest \
     cluster|backup cluster|checkpoint cluster|fence cluster|hold cluster|unhold";
 
+/// The commands that enlarge every element of a value. After about 50 calls, each further one searches
+/// 15 MB and then exceeds its grant. A full flood would make the well-behaved user wait for minutes.
+const GROWING: [&str; 3] = ["json.arrappend", "json.arrinsert", "json.strappend"];
+
 /// A control group of [`MEMORY_MIB`], below the group of the test.
 struct Cgroup(PathBuf);
 
@@ -345,9 +349,15 @@ fn attack_with_every_command(partitions: u16) {
                 // These replies are small enough to succeed.
                 let call = greedy_call(spec, "medium", 0).replace("-1000000", "-5000");
                 target.store(group, "medium", 5_000);
-                target.flood(node, 1_000, (encode(&call) + &in_multi(&call, 2)).as_bytes());
-                target.assert_fits(&format!("1,000 clients of {call}"));
+                let grows = GROWING.contains(&spec.name);
+                let clients = if grows { 100 } else { 1_000 };
+                target.flood(node, clients, (encode(&call) + &in_multi(&call, 2)).as_bytes());
+                target.assert_fits(&format!("{clients} clients of {call}"));
                 target.run(1, b"DEL large2 medium2\r\n");
+                if grows {
+                    target.run(node, b"DEL medium\r\n");
+                    target.assert_fits(&format!("the growth by {call}"));
+                }
             }
         });
     }
