@@ -166,6 +166,8 @@ impl NodeMemory {
             let (mut walk, mut counted) = (Walk::default(), 0);
             loop {
                 walk.resume(DEFRAG_STEP_BYTES);
+                // The overhead must not count here, or fragmentation would prevent its own repair.
+                walk.is_heap_full = meter::heap() > self.process.0 / 3 * 2;
                 let Ok(returned) = bucket.send(Defragment(walk)).await else { return false };
                 walk = returned;
                 let moved = walk.moved() - std::mem::replace(&mut counted, walk.moved());

@@ -476,7 +476,8 @@ fn large_value_moves_between_the_partitions_of_a_standby() {
             (reader.call(&format!("LLEN {to}")) == "110000").then_some(())
         });
     }
-    assert!(standby.process(1).peak_memory() >> 20 < MEMORY_MIB);
+    let peak = standby.process(1).peak_memory() >> 20;
+    assert!(peak < MEMORY_MIB, "{peak} MiB");
 }
 
 /// The kernel holds the requests that wait for their turn, and the replies that a client does not

@@ -13,6 +13,8 @@
 //!
 //! A block that two keys share after a `COPY` is moved for each of them, because both are charged for it
 //! anyway. Nothing is charged for the clone that a running snapshot holds, so shared blocks stay meanwhile.
+//! Transactions, the undo log and a standby hold clones too, but a block does not know its other owners.
+//! Shared blocks therefore also stay if the heap is too large for their copies.
 //!
 //! A [`Walk`] runs in steps, and the data may change between them. Its position is a path of child
 //! indexes, such as table 0, segment 7, cell 512, block 3. After a change, that path may lead to
@@ -39,8 +41,10 @@ pub struct Walk {
     budget: usize,
     is_paused: bool,
     moved: usize,
-    /// Whether shared blocks must stay where they are.
-    pub(crate) keeps_shared: bool,
+    /// Whether a snapshot, backup or digest of the current partition is running.
+    pub(crate) is_copying: bool,
+    /// Whether the heap is too large for copies of shared blocks. The caller sets this before each step.
+    pub is_heap_full: bool,
     has_skipped: bool,
 }
 
@@ -68,16 +72,16 @@ impl Walk {
         self.moved
     }
 
-    /// Returns whether the walk has left out shared blocks, which a later walk can move.
+    /// Returns whether the walk has left out shared blocks that it could move after a running snapshot.
+    /// A full heap does not count, because it may stay full.
     pub fn has_skipped(&self) -> bool {
         self.has_skipped
     }
 
     /// Returns whether the caller must leave out a block and its children.
     pub(crate) fn skips(&mut self, is_shared: bool) -> bool {
-        let skips = is_shared && self.keeps_shared;
-        self.has_skipped |= skips;
-        skips
+        self.has_skipped |= is_shared && self.is_copying;
+        is_shared && (self.is_copying || self.is_heap_full)
     }
 
     /// Enters a level, and visits its children from the saved position until the step ends.

@@ -74,13 +74,16 @@ fn walk_moves_all_of_a_collection_once_and_changes_nothing() {
 }
 
 #[test]
-fn shared_blocks_are_moved_unless_a_snapshot_holds_them() {
+fn shared_blocks_are_moved_unless_a_snapshot_runs_or_the_heap_is_full() {
     for mut large in collections(3_000) {
         let (clone, content, bytes) = (large.clone(), encode(&large), large.bytes());
-        let mut walk = Walk { keeps_shared: true, ..Walk::default() };
-        walk.resume(usize::MAX);
-        large.relocate(&mut walk);
-        assert!(walk.has_skipped() && walk.moved() < clone.bytes() / 50, "{large:?}: {walk:?}");
+        for (is_copying, is_heap_full) in [(true, false), (false, true)] {
+            let mut walk = Walk { is_copying, is_heap_full, ..Walk::default() };
+            walk.resume(usize::MAX);
+            large.relocate(&mut walk);
+            assert!(walk.moved() < clone.bytes() / 50, "{large:?}: {walk:?}");
+            assert_eq!(walk.has_skipped(), is_copying);
+        }
 
         let moved = walk_all(&mut large, |_| {});
         assert!(moved > clone.bytes() * 7 / 10, "{large:?}: {moved} bytes");

@@ -406,7 +406,7 @@ impl Keyspace {
 
     /// Continues a walk that [defragments](crate::relocation) the tables.
     pub fn relocate(&mut self, walk: &mut Walk) {
-        walk.keeps_shared = self.all_in_memory().any(Table::has_active_copy);
+        walk.is_copying = self.all_in_memory().any(Table::has_active_copy);
         walk.children(&mut self.tables, |table, walk| {
             if let Some(table) = table {
                 Table::relocate(table, walk);
