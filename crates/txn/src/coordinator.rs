@@ -22,7 +22,8 @@
 //! prepares or that request, respectively, the Coordinator can no longer abort on its own. If it
 //! cannot learn the outcome, the client receives an "outcome unknown" error.
 //!
-//! Small writes that arrive together can share one group commit ([`group_commit`]).
+//! Small writes that arrive together can share one group commit ([`group_commit`]). Writes of whole
+//! partitions start one at a time ([`turns`]).
 
 mod active;
 mod durability;
@@ -32,6 +33,7 @@ mod liveness;
 mod routes;
 mod steps;
 mod timestamp;
+mod turns;
 mod voting;
 mod withdrawal;
 
@@ -65,6 +67,7 @@ use smallvec::SmallVec;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::marker::PhantomData;
 use timestamp::{ClockOffset, LockRound};
+use turns::Turns;
 use voting::{PollReason, VoteState};
 
 /// The number of failed attempts after which a transaction is rejected. Wounds do not count.
@@ -141,6 +144,7 @@ pub struct Transactions<M> {
     committed: VecDeque<TxnId>,
     direct_voters_max: usize,
     group_commit: GroupCommit,
+    turns: Turns,
     wait_ms: u64,
     timeout_clock: TimeoutClock,
     /// The clock of waits for a leader. Unlike `timeout_clock`, it keeps running while a node is
@@ -177,6 +181,8 @@ struct Txn {
     /// Whether the client has left during an attempt that could no longer be aborted. No further attempt may
     /// follow, because it could pop an element that nobody receives.
     is_cancelled: bool,
+    /// Whether the transaction has requested a [turn](turns).
+    has_turn: bool,
     /// The size of the replies and values that this attempt has received.
     received: TxnCost,
     /// The start time, on the monotonic clock.
@@ -194,6 +200,8 @@ enum Phase {
         until: u64,
         leaderless: PartitionId,
     },
+    /// Waiting for a [turn](turns), without locks.
+    Queued,
     Locking {
         waiting: Awaiting,
         grants: Grants,
@@ -282,6 +290,7 @@ impl<M: StateMachine> Transactions<M> {
         Transactions {
             incarnation,
             group_commit,
+            turns: Turns::default(),
             evaluator,
             clock: 0,
             next: 1,
@@ -433,6 +442,7 @@ impl<M: StateMachine> Transactions<M> {
             leaderless_since: None,
             failures: 0,
             is_cancelled: false,
+            has_turn: false,
             received: TxnCost::default(),
             begun: now.mono,
             deadline,
@@ -507,6 +517,7 @@ impl<M: StateMachine> Transactions<M> {
                 effects.push(TxnEffect::Partition(requester, answer));
             }
         }
+        self.pass_turns(now, effects);
     }
 
     /// Resumes paused transactions, resends polls and decision requests, and enforces timeouts.
@@ -564,6 +575,7 @@ impl<M: StateMachine> Transactions<M> {
                 _ => {}
             }
         }
+        self.pass_turns(now, effects);
     }
 
     /// Pauses the timeout clock briefly, because a node has reported that it is busy with a long
@@ -591,13 +603,15 @@ impl<M: StateMachine> Transactions<M> {
         if txn.is_group_commit() && (txn.id.attempt > 0 || leaderless.is_some()) {
             return self.split_group(sequence, now, effects);
         }
-        if (txn.id.attempt > 0 || txn.leaderless_since.is_some())
-            && self.routes.is_outdated(&txn.request)
-        {
+        let has_waited = txn.leaderless_since.is_some() || matches!(txn.phase, Phase::Queued);
+        if (txn.id.attempt > 0 || has_waited) && self.routes.is_outdated(&txn.request) {
             return self.refuse(sequence, Refusal::Replaced, effects);
         }
         if let Some(leaderless) = leaderless {
             self.pause(sequence, leaderless, now);
+            return;
+        }
+        if !self.take_turn(sequence, now) {
             return;
         }
         let txn = self.active.txn_mut(sequence);
@@ -961,7 +975,7 @@ impl<M: StateMachine> Transactions<M> {
             }
             Phase::Locking { .. } | Phase::Preparing { .. } | Phase::Voting(_) => true,
             // The locks are already being released.
-            Phase::Confirming { .. } | Phase::Pausing { .. } => false,
+            Phase::Confirming { .. } | Phase::Pausing { .. } | Phase::Queued => false,
             Phase::Deciding { .. } => !enabled(Rule::DecisionIgnoresWounds),
         };
         if wounded {

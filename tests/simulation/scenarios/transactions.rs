@@ -402,3 +402,49 @@ fn large_hash_is_renamed_to_another_node_intact() {
         assert_eq!(client.call(&format!("HGET {to} 49999")), "\"v\"");
     });
 }
+
+/// Each of these requests locks all partitions, and needs a commit of its own.
+#[test]
+fn flood_of_writes_to_the_whole_table_delays_a_key_only_briefly() {
+    let requests: [(&[&str], &str); 3] = [
+        (&["FLUSHDB"], "OK"),
+        (&["MULTI", "FT.ALIASDEL library", "EXEC"], "[-Alias does not exist]"),
+        (&["MULTI", "DEL other", "KEYS *", "EXEC"], "[0 []]"),
+    ];
+    Setup::new().run(|cluster| {
+        let mut flood = Vec::from_iter((0..100).map(|at| cluster.connect(1 + at % 2)));
+        let mut bystander = cluster.connect(3);
+        for (lines, expected) in requests {
+            flood.iter_mut().for_each(|client| client.send_all(lines));
+            cluster.advance(ms(20));
+            let begun = cluster.now();
+            assert_eq!(bystander.call("EXISTS absent"), "0");
+            let waited = cluster.now() - begun;
+            for client in &mut flood {
+                let replies = Vec::from_iter(lines.iter().map(|_| client.reply()));
+                assert_eq!(replies.last().unwrap(), expected);
+            }
+            let total = cluster.now() - begun;
+            assert!(waited < total / 4, "{lines:?}: {waited:?} of {total:?}");
+        }
+    });
+}
+
+/// The two tables' flushes end at different times, so one of the tables is always in use.
+#[test]
+fn flush_of_all_tables_is_not_overtaken_by_flushes_of_single_tables() {
+    Setup::new().with("tables: [{ index: 1, placement: own, partitions: 2 }]").run(|cluster| {
+        let mut clients = [0, 0, 0, 1, 1, 1].map(|table| cluster.connect_to_table(1, table));
+        let mut all = cluster.connect(1);
+        clients.iter_mut().for_each(|client| client.send_all(&["FLUSHDB"; 50]));
+        cluster.advance(ms(20));
+        let begun = cluster.now();
+        assert_eq!(all.call("FLUSHALL"), "OK");
+        let waited = cluster.now() - begun;
+        clients
+            .iter_mut()
+            .for_each(|client| (0..50).for_each(|_| assert_eq!(client.reply(), "OK")));
+        let total = cluster.now() - begun;
+        assert!(waited < total / 4, "{waited:?} of {total:?}");
+    });
+}

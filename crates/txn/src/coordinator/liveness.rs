@@ -87,7 +87,7 @@ impl<M: StateMachine> Transactions<M> {
     ) {
         let txn = self.active.txn_mut(sequence);
         match &mut txn.phase {
-            Phase::Pausing { .. } => {}
+            Phase::Pausing { .. } | Phase::Queued => {}
             // The first decision is final, so resending the request is safe. Wait for the next
             // tick, because the new leader may not be known yet.
             Phase::Deciding { sent_ms, .. } if txn.primary == partition => *sent_ms = 0,
