@@ -67,6 +67,15 @@ pub struct QueryId {
     pub random: u64,
 }
 
+/// A query's claim to a place among the running ones. The lower rank wins.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Rank {
+    /// Whether the query's index is incomplete. Such a query has no results to lose, and must not keep the queries of
+    /// other indexes waiting. Partitions can disagree on this, but only until their background work has built the index.
+    awaits_backfill: bool,
+    id: QueryId,
+}
+
 /// The use of a slice's result, if the slice finishes its query.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SliceRole {
@@ -120,6 +129,7 @@ struct TableIndexes {
 struct Running {
     schema: Arc<IndexSchema>,
     progress: QueryProgress,
+    rank: Rank,
     /// The time of the last slice. Documents that had expired by then were not evaluated.
     now: Millis,
     /// The time of the first maintenance after that slice.
@@ -270,12 +280,15 @@ pub fn search(
             }
         };
         let (schema, now) = (index.schema.clone(), tables.expiry.time(tables.now()));
+        let mut rank = Rank { awaits_backfill: !index.is_complete(), id };
+        // A query on a starved index needs no place, because it fails.
+        let needs_place = is_heavy && !index.is_starved();
         let earlier = all
             .running
             .remove(&id)
             .filter(|query| Arc::ptr_eq(&query.schema, &schema) && query.now <= now);
         let is_continued = earlier.is_some();
-        if is_heavy && all.running.len() >= RUNNING_MAX && all.displaced_by(id).is_none() {
+        if needs_place && all.running.len() >= RUNNING_MAX && all.displaced_by(rank).is_none() {
             return Ok(SliceOutcome::Waiting);
         }
         let mut progress = earlier.map(|query| query.progress).unwrap_or_default();
@@ -285,13 +298,14 @@ pub fn search(
             table,
             &mut progress,
         )?;
+        rank.awaits_backfill = !index.is_complete();
         let is_done = matches!(outcome, SliceOutcome::Done(_));
         let is_preparing = matches!(role, SliceRole::Preparing(_));
         let is_cheap = !is_preparing || outcome == SliceOutcome::Done(Vec::new());
         if is_done && !is_continued && is_cheap {
             return Ok(outcome);
         }
-        match all.keep(id, Running { schema, progress, now, idle_since: None }) {
+        match all.keep(Running { schema, progress, rank, now, idle_since: None }) {
             _ if is_done && !is_preparing => Ok(outcome),
             is_kept => Ok(if is_kept? { outcome } else { SliceOutcome::Waiting }),
         }
@@ -400,27 +414,28 @@ impl TableIndexes {
         true
     }
 
-    /// Returns the query that must give up its results if the query `id` needs the room: the youngest, unless that is
-    /// older than `id`.
-    fn displaced_by(&self, id: QueryId) -> Option<QueryId> {
+    /// Returns the query that must give up its results if a query of this rank needs the room: the last in rank,
+    /// unless that precedes the new one.
+    fn displaced_by(&self, rank: Rank) -> Option<QueryId> {
         if !enabled(Rule::OlderQueriesRunFirst) {
             return self.running.keys().next().copied();
         }
-        self.running.range(id..).next_back().map(|(id, _)| *id)
+        let last = self.running.values().map(|query| query.rank).max();
+        last.filter(|last| *last > rank).map(|last| last.id)
     }
 
     /// Keeps a query's results for its next slice. Returns false if other queries have taken the room.
-    fn keep(&mut self, id: QueryId, query: Running) -> SearchResult<bool> {
+    fn keep(&mut self, query: Running) -> SearchResult<bool> {
         loop {
             let bytes = self.running.values().chain([&query]).map(|query| query.progress.bytes());
             let has_memory = meter::can_keep(bytes.sum());
             if has_memory && self.running.len() < RUNNING_MAX {
-                self.running.insert(id, query);
+                self.running.insert(query.rank.id, query);
                 return Ok(true);
             }
-            match self.displaced_by(id) {
+            match self.displaced_by(query.rank) {
                 Some(other) => drop(self.running.remove(&other)),
-                None if has_memory => return Ok(false),
+                None if has_memory || query.rank.awaits_backfill => return Ok(false),
                 None => return Err(SearchError::exhausted()),
             }
         }

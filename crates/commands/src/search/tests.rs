@@ -440,11 +440,16 @@ fn a_long_query_advances_by_many_rows_in_each_slice() {
 
 /// Runs one slice of a query that began at a time, and returns the first byte of its reply.
 fn slice(world: &mut World, begun: u64, role: SliceRole, authorised: Option<&str>) -> u8 {
-    payloads(&[reply_to_slice(world, begun, role, authorised)]).map_or(b'-', |all| all[0][0])
+    outcome(reply_to_slice(world, "i", begun, role, authorised))
+}
+
+fn outcome(reply: Vec<u8>) -> u8 {
+    payloads(&[reply]).map_or(b'-', |all| all[0][0])
 }
 
 fn reply_to_slice(
     world: &mut World,
+    index: &str,
     begun: u64,
     role: SliceRole,
     authorised: Option<&str>,
@@ -456,7 +461,8 @@ fn reply_to_slice(
         uncommitted: Default::default(),
         authorised: authorised.map(|prefix| vec![prefix.as_bytes().to_vec().into()]),
     };
-    let args = Vec::from_iter("i red NOCONTENT SORTBY n LIMIT 0 1".split(' ').map(str::as_bytes));
+    let line = format!("{index} red NOCONTENT SORTBY n LIMIT 0 1");
+    let args = Vec::from_iter(line.split(' ').map(str::as_bytes));
     run(&mut world.partitions[0].1, world.now, &ReadRequest::new(&read, &args).0, ReadRequest::SPEC)
 }
 
@@ -478,7 +484,7 @@ fn a_match_that_is_deleted_between_slices_is_replaced_by_the_next_of_its_segment
         while slice(world, 0, SliceRole::Preparing(2), None) == PAUSED {}
         world.call("del doc:000", false);
         while slice(world, 0, SliceRole::Locked, None) == PAUSED {}
-        String::from_utf8_lossy(&reply_to_slice(world, 0, SliceRole::Locked, None))
+        String::from_utf8_lossy(&reply_to_slice(world, "i", 0, SliceRole::Locked, None))
             .contains("doc:001")
     };
     assert!(finds_next());
@@ -496,6 +502,19 @@ fn the_oldest_queries_finish_however_many_others_run() {
     };
     assert_eq!(outcomes(), [WAITING, PAUSED, DONE]);
     assert_eq!(broken(Rule::OlderQueriesRunFirst, outcomes), [PAUSED; 3]);
+}
+
+#[test]
+fn queries_that_wait_for_a_backfill_make_room_for_those_of_other_indexes() {
+    let world = &mut world_with_red_documents();
+    assert_eq!(world.call(&CREATE.replace(" i ", " new "), false), b"+OK\r\n");
+    let wait = |world: &mut World, begun| {
+        outcome(reply_to_slice(world, "new", begun, SliceRole::Alone, None))
+    };
+    assert!((1..=32).all(|begun| wait(world, begun) == PAUSED));
+    assert_eq!(slice(world, 100, SliceRole::Alone, None), PAUSED);
+    // The displaced query is older, but does not take its place back.
+    assert_eq!(wait(world, 32), WAITING);
 }
 
 #[test]
