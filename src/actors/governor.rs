@@ -156,7 +156,7 @@ impl NodeMemory {
     }
 
     /// Runs one pass of [defragmentation](quorate_store::relocation) on all Buckets at once. Returns
-    /// whether it has reached all blocks.
+    /// false if a running snapshot has made it skip blocks, or if a Bucket has stopped.
     async fn defragment(
         self: Arc<NodeMemory>,
         buckets: Vec<BucketAddress>,
@@ -166,8 +166,7 @@ impl NodeMemory {
             let (mut walk, mut counted) = (Walk::default(), 0);
             loop {
                 walk.resume(DEFRAG_STEP_BYTES);
-                // The overhead must not count here, or fragmentation would prevent its own repair.
-                walk.is_heap_full = meter::heap() > self.process.0 / 3 * 2;
+                walk.is_heap_full = self.is_too_full_for_copies();
                 let Ok(returned) = bucket.send(Defragment(walk)).await else { return false };
                 walk = returned;
                 let moved = walk.moved() - std::mem::replace(&mut counted, walk.moved());
@@ -180,6 +179,14 @@ impl NodeMemory {
             }
         };
         join_all(buckets.iter().map(walk)).await.into_iter().all(|is_complete| is_complete)
+    }
+
+    /// Returns whether a pass must not copy shared blocks, whose other owners keep the old ones.
+    ///
+    /// The first limit leaves room for the other owners' work. It ignores the overhead, or fragmentation would
+    /// prevent its own repair. The second limit is the high watermark, which includes the overhead.
+    fn is_too_full_for_copies(&self) -> bool {
+        meter::heap() > self.process.0 / 3 * 2 || meter::free() < 0
     }
 
     /// Returns where the node's memory is, given the bytes that the Buckets have reported.

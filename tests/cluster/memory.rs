@@ -480,6 +480,42 @@ fn large_value_moves_between_the_partitions_of_a_standby() {
     assert!(peak < MEMORY_MIB, "{peak} MiB");
 }
 
+/// The script has a clone of the list. A pass reaches the list first, while the deleted strings are still resident.
+#[test]
+#[ignore = "needs a release build; the extended tier runs it"]
+fn large_value_that_a_script_holds_is_not_copied_into_a_fragmented_node() {
+    let mut cluster = Cluster::new(1);
+    let yaml = format!("{}process_memory: {MEMORY_MIB}MiB\n", cluster.yaml(cluster.name(), 1));
+    cluster.write("cluster.yaml", &yaml);
+    cluster.start_all();
+    let (mut client, mut strings) = (cluster.connect(1), cluster.connect(1));
+    assert_eq!(client.call("CONFIG SET maxmemory 0 lua-time-limit 100"), "OK");
+    let push = format!("RPUSH list{}", format!(" x{:0999}", 0).repeat(100));
+    (1..=800).for_each(|count| assert_eq!(client.call(&push), (100 * count).to_string()));
+    assert_eq!(strings.call("SELECT 1"), "OK");
+    for first in (0..80_000).step_by(500) {
+        let writes = Vec::from_iter((first..first + 500).map(|at| format!("SET {at} x{:0899}", 0)));
+        assert!(strings.pipeline(&writes).iter().all(|reply| reply == "OK"));
+    }
+
+    let mut script = dial(cluster.ports(1).client);
+    let call = encode("EVAL redis.call('LPUSH',KEYS[1],'a')while(true)do--[[]]end 1 list");
+    script.write_all(call.as_bytes()).unwrap();
+    eventually("the script runs", TIMEOUT, || {
+        client.call("LLEN list").contains("BUSY").then_some(())
+    });
+    let delete = |first: usize| {
+        let keys = (first..first + 1_000).filter(|at| at % 10 > 0);
+        format!("DEL {}", Vec::from_iter(keys.map(|at| at.to_string())).join(" "))
+    };
+    strings.pipeline(&Vec::from_iter((0..80_000).step_by(1_000).map(delete)));
+    eventually("the node is defragmented", TIMEOUT, || {
+        (info(&mut client, "mem_overhead") >> 20 < 50).then_some(())
+    });
+    let peak = cluster.process(1).peak_memory() >> 20;
+    assert!(peak < MEMORY_MIB, "{peak} MiB");
+}
+
 /// The kernel holds the requests that wait for their turn, and the replies that a client does not
 /// read.
 #[test]
