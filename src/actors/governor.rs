@@ -183,10 +183,13 @@ impl NodeMemory {
 
     /// Returns whether a pass must not copy shared blocks, whose other owners keep the old ones.
     ///
-    /// The first limit leaves room for the other owners' work. It ignores the overhead, or fragmentation would
-    /// prevent its own repair. The second limit is the high watermark, which includes the overhead.
+    /// The first limit leaves room for the other owners' work, and ignores the overhead. Above the high watermark, the
+    /// heap may also exceed the tables only by a little. That still lets a fragmented node move the blocks that keys
+    /// share after a `COPY`, because the tables' size includes those copies.
     fn is_too_full_for_copies(&self) -> bool {
-        meter::heap() > self.process.0 / 3 * 2 || meter::free() < 0
+        let (heap, nodes) = (meter::heap(), self.process.0 / self.node.0.max(1));
+        let uncharged = heap.saturating_sub(self.total() * nodes);
+        heap > self.process.0 / 3 * 2 || meter::free() < 0 && uncharged > self.process.part(16)
     }
 
     /// Returns where the node's memory is, given the bytes that the Buckets have reported.

@@ -145,6 +145,8 @@ impl Handler<Defragment> for Bucket {
 
     fn handle(&mut self, Defragment(mut walk): Defragment, _: &mut Context<Self>) -> Self::Result {
         self.core.partitions.relocate(&mut walk);
+        // The tables' size decides whether the next step may copy shared blocks.
+        self.measure_if_outdated();
         if !walk.is_paused() {
             // Only its own thread can release an empty page that the allocator has kept for reuse.
             release_free_memory();
