@@ -183,13 +183,14 @@ impl NodeMemory {
 
     /// Returns whether a pass must not copy shared blocks, whose other owners keep the old ones.
     ///
-    /// The first limit leaves room for the other owners' work, and ignores the overhead. Above the high watermark, the
-    /// heap may also exceed the tables only by a little. That still lets a fragmented node move the blocks that keys
-    /// share after a `COPY`, because the tables' size includes those copies.
+    /// A fragmented node may be above the high watermark until it has moved the blocks that keys share after a `COPY`.
+    /// The tables' size includes those copies, so they may continue up to 95% of the memory.
     fn is_too_full_for_copies(&self) -> bool {
         let (heap, nodes) = (meter::heap(), self.process.0 / self.node.0.max(1));
-        let uncharged = heap.saturating_sub(self.total() * nodes);
-        heap > self.process.0 / 3 * 2 || meter::free() < 0 && uncharged > self.process.part(16)
+        let is_charged = heap <= self.total() * nodes + self.process.part(16);
+        let beyond_watermark = if is_charged { self.process.part(10) } else { 0 };
+        // The other owners need room for their work, whatever the overhead is.
+        heap > self.process.0 / 3 * 2 || meter::free().saturating_add_unsigned(beyond_watermark) < 0
     }
 
     /// Returns where the node's memory is, given the bytes that the Buckets have reported.

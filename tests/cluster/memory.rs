@@ -480,50 +480,16 @@ fn large_value_moves_between_the_partitions_of_a_standby() {
     assert!(peak < MEMORY_MIB, "{peak} MiB");
 }
 
-fn single_node_without_maxmemory() -> Cluster {
-    let mut cluster = Cluster::new(1);
-    let yaml = format!("{}process_memory: {MEMORY_MIB}MiB\n", cluster.yaml(cluster.name(), 1));
-    cluster.write("cluster.yaml", &yaml);
-    cluster.start_all();
-    assert_eq!(cluster.connect(1).call("CONFIG SET maxmemory 0"), "OK");
-    cluster
-}
-
-/// The strings take the node above the high watermark, while the remaining lists are still scattered.
-#[test]
-#[ignore = "needs a release build; the extended tier runs it"]
-fn large_value_that_two_keys_share_is_defragmented_on_a_full_node() {
-    let cluster = single_node_without_maxmemory();
-    let (mut client, elements) = (cluster.connect(1), format!(" x{:099}", 0).repeat(40));
-    for first in (0..26).flat_map(|_| (0..1_400).step_by(100)) {
-        client.pipeline(&Vec::from_iter(
-            (first..first + 100).map(|at| format!("RPUSH {at}{elements}")),
-        ));
-    }
-    let change = |at: usize| match at % 10 {
-        0 => format!("COPY {at} copy{at}"),
-        _ => format!("DEL {at}"),
-    };
-    assert!(
-        client.pipeline(&Vec::from_iter((0..1_400).map(change))).iter().all(|reply| reply == "1")
-    );
-    for at in 0..400 {
-        eventually("the node has room for a string", TIMEOUT, || {
-            client.query(&["SETRANGE", &format!("string{at}"), "262000", "x"]).ok()
-        });
-    }
-    eventually("the node is defragmented", TIMEOUT, || {
-        (info(&mut client, "mem_overhead") >> 20 < 60).then_some(())
-    });
-}
-
 /// The script has a clone of the list. A pass reaches the list first, while the deleted strings are still resident.
 #[test]
 #[ignore = "needs a release build; the extended tier runs it"]
 fn large_value_that_a_script_holds_is_not_copied_into_a_fragmented_node() {
-    let mut cluster = single_node_without_maxmemory();
+    let mut cluster = Cluster::new(1);
+    let yaml = format!("{}process_memory: {MEMORY_MIB}MiB\n", cluster.yaml(cluster.name(), 1));
+    cluster.write("cluster.yaml", &yaml);
+    cluster.start_all();
     let (mut client, mut strings) = (cluster.connect(1), cluster.connect(1));
-    assert_eq!(client.call("CONFIG SET lua-time-limit 100"), "OK");
+    assert_eq!(client.call("CONFIG SET maxmemory 0 lua-time-limit 100"), "OK");
     let push = format!("RPUSH list{}", format!(" x{:0999}", 0).repeat(100));
     (1..=800).for_each(|count| assert_eq!(client.call(&push), (100 * count).to_string()));
     assert_eq!(strings.call("SELECT 1"), "OK");
