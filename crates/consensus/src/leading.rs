@@ -23,6 +23,8 @@ pub(crate) struct Leading {
     pub speeds: Speeds,
     pub fetches: Fetches,
     pub slow_entry: Option<SlowEntry>,
+    /// The index of this term's latest slow entry, or 0.
+    pub last_slow: u64,
     /// Whether the next drive must send newly appended entries to the followers.
     pub has_unsent_entries: bool,
     /// Whether a transfer was attempted for the current disk stall. If it fails, the leader steps
@@ -39,6 +41,7 @@ impl Leading {
             speeds: Speeds::default(),
             fetches: Fetches::default(),
             slow_entry: None,
+            last_slow: 0,
             has_unsent_entries: false,
             has_tried_transfer: false,
             commit_wait: (0, 0),

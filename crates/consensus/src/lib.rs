@@ -183,6 +183,9 @@ pub struct Progress {
     pub is_active: bool,
     /// Whether a snapshot is in flight to the replica.
     pub awaits_snapshot: bool,
+    /// Whether the replica may still have to apply an entry that has taken the leader long. As a new leader, it would
+    /// serve nothing until then.
+    pub has_slow_entries: bool,
 }
 
 /// One replica of a partition's raft group.
@@ -535,6 +538,7 @@ impl Group {
         if self.raw.raft.state != StateRole::Leader {
             return Vec::new();
         }
+        let last_slow = self.leading.as_ref().map_or(0, |leading| leading.last_slow);
         let progress = |id: ReplicaId| {
             let known = self.raw.raft.prs().get(id.0)?;
             Some(Progress {
@@ -542,6 +546,7 @@ impl Group {
                 matched: known.matched,
                 is_active: known.recent_active || id == self.id,
                 awaits_snapshot: known.state == raft::ProgressState::Snapshot,
+                has_slow_entries: known.committed_index < last_slow && id != self.id,
             })
         };
         self.members().all().into_iter().filter_map(progress).collect()

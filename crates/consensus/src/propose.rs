@@ -3,7 +3,7 @@
 use super::rules::{GroupRule, enabled};
 use super::{Group, MESSAGE_BYTES_MAX, MemberChange, Position, ReplicaId, members};
 use crate::leading::Leading;
-use crate::slow_entry::SlowEntry;
+use crate::slow_entry::{SLOW_MS, SlowEntry};
 use bytes::Bytes;
 use protobuf::Message as _;
 use quorate_base::ids::NodeId;
@@ -41,10 +41,11 @@ impl Group {
     /// followers apply the entry [in turns](crate::slow_entry).
     #[inline]
     pub fn expect_apply_time(&mut self, took_ms: u64) {
-        if took_ms > 0
-            && let Some(leading) = self.leading.as_mut().filter(|own| own.slow_entry.is_none())
+        if took_ms >= SLOW_MS
+            && let Some(leading) = &mut self.leading
         {
-            leading.slow_entry = SlowEntry::new(self.raw.raft.raft_log.last_index() + 1, took_ms);
+            leading.last_slow = self.raw.raft.raft_log.last_index() + 1;
+            leading.slow_entry.get_or_insert(SlowEntry::new(leading.last_slow, took_ms));
         }
     }
 

@@ -22,7 +22,7 @@ use raft::eraftpb::Message;
 use std::cmp::Reverse;
 
 /// The time in ms from which an entry is slow.
-const SLOW_MS: u64 = 50;
+pub(crate) const SLOW_MS: u64 = 50;
 
 /// The first turn lasts at most this multiple of the leader's time, plus [`TURN_SLACK_MS`]. The other followers
 /// may have failed.
@@ -48,10 +48,9 @@ struct FirstTurn {
 }
 
 impl SlowEntry {
-    /// Returns the state for the entry at `index`, if its writes have taken long enough.
-    #[inline]
-    pub(crate) fn new(index: u64, took_ms: u64) -> Option<SlowEntry> {
-        (took_ms >= SLOW_MS).then_some(SlowEntry { index, took_ms, turn: None })
+    /// Returns the state for the entry at `index`, whose writes have taken `took_ms`.
+    pub(crate) fn new(index: u64, took_ms: u64) -> SlowEntry {
+        SlowEntry { index, took_ms, turn: None }
     }
 
     /// Returns whether some followers are waiting to learn of the commit.

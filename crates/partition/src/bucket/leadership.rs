@@ -317,7 +317,9 @@ impl LeaderBalancer {
             partitions.mark_dirty(id);
             return None;
         }
-        let caught_up = target.matched.saturating_add(FAILBACK_LAG_MAX) >= group.last_index();
+        // A drain must finish even if slow writes never stop.
+        let caught_up = target.matched.saturating_add(FAILBACK_LAG_MAX) >= group.last_index()
+            && (!target.has_slow_entries || self.is_drained);
         // A transfer would restart the backup.
         (target.is_active && caught_up && failback.is_due(mono) && !is_backing_up)
             .then_some(target.id)
@@ -425,7 +427,7 @@ pub(super) fn transferee(group: &Group, fits: impl Fn(&Progress) -> bool) -> Opt
     let other = |one: &Progress| one.id != group.id() && group.members().voters.contains(&one.id);
     let others = group.progress().into_iter().filter(|one| other(one) && fits(one));
     // Reverse the order so that the first replica wins a tie.
-    others.rev().max_by_key(|one| (!one.awaits_snapshot, one.matched))
+    others.rev().max_by_key(|one| (!one.awaits_snapshot, !one.has_slow_entries, one.matched))
 }
 
 #[cfg(test)]

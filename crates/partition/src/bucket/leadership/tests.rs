@@ -314,6 +314,33 @@ fn leadership_returns_to_the_preferred_node() {
 }
 
 #[test]
+fn leadership_does_not_return_to_a_replica_that_must_apply_slow_entries() {
+    for (took_ms, is_drained, returned) in [(10, false, 2), (500, false, 0), (500, true, 2)] {
+        let mut cluster = Cluster::formed();
+        let paused = cluster.kill(NodeId(3), false);
+        cluster.run(3_000);
+        cluster.resume(NodeId(3), paused);
+        for _ in 0..2 * FAILBACK_AFTER_MS / 100 {
+            // Each tick of the balancer finds an entry in flight.
+            cluster.run(75);
+            for (_, bucket) in cluster.buckets.range_mut(..NodeId(3)) {
+                bucket.leaders.is_drained = is_drained;
+                for id in [4, 5].map(PartitionId) {
+                    let pipeline = bucket.partition_mut(id).unwrap().pipeline_mut().unwrap();
+                    pipeline.group_mut().expect_apply_time(took_ms);
+                    pipeline.group_mut().propose_empty();
+                    bucket.partitions.mark_dirty(id);
+                }
+            }
+            cluster.run(25);
+        }
+        assert_eq!(cluster.led()[2], returned, "{took_ms} ms, drained: {is_drained}");
+        cluster.run(2_500);
+        assert_eq!(cluster.led()[2], 2);
+    }
+}
+
+#[test]
 fn operator_preference_persists() {
     let mut cluster = Cluster::formed();
     let (id, chosen) = (PartitionId(0), NodeId(3));
