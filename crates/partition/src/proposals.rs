@@ -154,6 +154,14 @@ pub(crate) enum ReadMode {
     None,
 }
 
+/// The recipient of a deferred leadership transfer.
+#[derive(Clone, Copy, Debug)]
+struct Transferee {
+    id: ReplicaId,
+    /// Whether the transfer is cancelled if the recipient would have to apply a slow entry.
+    is_optional: bool,
+}
+
 /// The raft group of a replicated partition, together with its in-flight proposals.
 pub struct ProposalPipeline {
     group: Group,
@@ -178,7 +186,7 @@ pub struct ProposalPipeline {
     /// `in_flight`, it has no timeout.
     unresolved: Option<Position>,
     /// The recipient of a leadership transfer that starts once the open entry is proposed.
-    transferee: Option<ReplicaId>,
+    transferee: Option<Transferee>,
     proposed: u64,
     resolved: u64,
     /// Whether this node is the leader and is ready to serve: it has applied all entries of earlier
@@ -534,12 +542,19 @@ impl ProposalPipeline {
     /// the entry, and undo pops whose clients have passed on their turns.
     pub(crate) fn transfer(&mut self, transferee: ReplicaId) -> bool {
         if self.leads && self.has_open_entry() && !self.group.is_transferring() {
-            self.transferee = Some(transferee);
+            self.transferee = Some(Transferee { id: transferee, is_optional: false });
             return true;
         }
         // No timestamp is needed: a commit runs at the timestamp of its prepare.
         self.propose_markers(Millis(0));
         self.group.transfer(transferee)
+    }
+
+    /// Like [`Self::transfer`], but gives up if the open entry turns out to be slow.
+    pub(crate) fn transfer_unless_slow(&mut self, transferee: ReplicaId) -> bool {
+        let has_begun = self.transfer(transferee);
+        self.transferee.iter_mut().for_each(|deferred| deferred.is_optional = true);
+        has_begun
     }
 
     /// Returns whether this replica holds the leader lease. Requests a renewal if the lease is
@@ -611,8 +626,11 @@ impl ProposalPipeline {
         let entry = ProposedEntry::new(position, completions, markers);
         self.in_flight.push_back(ProposedEntry { events, executed, write_ns, ..entry });
         self.unresolved = Some(position);
-        if let Some(transferee) = transferee {
-            self.group.transfer(transferee);
+        if let Some(Transferee { id, is_optional }) = transferee
+            && !(is_optional
+                && self.group.progress().iter().any(|one| one.id == id && one.has_slow_entries))
+        {
+            self.group.transfer(id);
         }
         Completions::new()
     }

@@ -269,7 +269,7 @@ impl LeaderBalancer {
             let partition = partitions.get_mut(id);
             if let Some(pipeline) = partition.and_then(Partition::pipeline_mut)
                 && let Some(failback) = self.failbacks.get_mut(&id)
-                && pipeline.transfer(target)
+                && pipeline.transfer_unless_slow(target)
             {
                 failback.transfer_began(now.mono);
                 self.overrides.remove(&id);
@@ -317,9 +317,8 @@ impl LeaderBalancer {
             partitions.mark_dirty(id);
             return None;
         }
-        // A drain must finish even if slow writes never stop.
         let caught_up = target.matched.saturating_add(FAILBACK_LAG_MAX) >= group.last_index()
-            && (!target.has_slow_entries || self.is_drained);
+            && !target.has_slow_entries;
         // A transfer would restart the backup.
         (target.is_active && caught_up && failback.is_due(mono) && !is_backing_up)
             .then_some(target.id)

@@ -13,7 +13,7 @@ use crate::local::LocalReplica;
 use crate::replica::Replica;
 use quorate_base::ids::{AnnouncedReplica, Millis, TableIndex};
 use quorate_base::slots::SlotRanges;
-use quorate_batch::{OpResult, Replies};
+use quorate_batch::{Batch, OpHead, OpResult, Replies};
 use quorate_cluster::slots::SlotMap;
 use quorate_cluster::topology::Topology;
 use quorate_commands::argv::ArgvBuf;
@@ -315,7 +315,7 @@ fn leadership_returns_to_the_preferred_node() {
 
 #[test]
 fn leadership_does_not_return_to_a_replica_that_must_apply_slow_entries() {
-    for (took_ms, is_drained, returned) in [(10, false, 2), (500, false, 0), (500, true, 2)] {
+    for (took_ms, returned) in [(10, 2), (500, 0)] {
         let mut cluster = Cluster::formed();
         let paused = cluster.kill(NodeId(3), false);
         cluster.run(3_000);
@@ -324,7 +324,6 @@ fn leadership_does_not_return_to_a_replica_that_must_apply_slow_entries() {
             // Each tick of the balancer finds an entry in flight.
             cluster.run(75);
             for (_, bucket) in cluster.buckets.range_mut(..NodeId(3)) {
-                bucket.leaders.is_drained = is_drained;
                 for id in [4, 5].map(PartitionId) {
                     let pipeline = bucket.partition_mut(id).unwrap().pipeline_mut().unwrap();
                     pipeline.group_mut().expect_apply_time(took_ms);
@@ -334,9 +333,31 @@ fn leadership_does_not_return_to_a_replica_that_must_apply_slow_entries() {
             }
             cluster.run(25);
         }
-        assert_eq!(cluster.led()[2], returned, "{took_ms} ms, drained: {is_drained}");
+        assert_eq!(cluster.led()[2], returned, "{took_ms} ms");
         cluster.run(2_500);
         assert_eq!(cluster.led()[2], 2);
+    }
+}
+
+#[test]
+fn optional_transfer_is_cancelled_if_the_open_entry_is_slow() {
+    for (took_ms, led) in [(10, [1, 2, 3]), (500, [2, 2, 2])] {
+        let (mut cluster, id) = (Cluster::formed(), PartitionId(0));
+        let (now, bucket) = (cluster.now(), cluster.buckets.get_mut(&NodeId(1)).unwrap());
+        let code =
+            spec::find(ArgvBuf::from_iter(["INCR", "n"]).argv()).unwrap().data().unwrap().code;
+        let head = OpHead { hash: KeyHasher::new(7).hash(b"n"), ..OpHead::without_keys(code, id) };
+        let mut batch = Batch::new();
+        batch.push(head, [b"n".as_slice()]);
+        let executed = bucket.execute(batch, Replies::default(), now, &mut Outbox::default());
+        assert!(matches!(executed, Executed::Parked(_)));
+
+        let pipeline = bucket.partition_mut(id).unwrap().pipeline_mut().unwrap();
+        assert!(pipeline.has_open_entry());
+        assert!(pipeline.transfer_unless_slow(ReplicaId::new(NodeId(3), 1)));
+        pipeline.group_mut().expect_apply_time(took_ms);
+        cluster.run(500);
+        assert_eq!(cluster.led(), led, "{took_ms} ms");
     }
 }
 
