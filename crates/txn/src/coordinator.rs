@@ -23,7 +23,7 @@
 //! cannot learn the outcome, the client receives an "outcome unknown" error.
 //!
 //! Small writes that arrive together can share one group commit ([`group_commit`]). Writes of whole
-//! partitions start one at a time ([`turns`]).
+//! partitions take [`turns`].
 
 mod active;
 mod durability;
@@ -67,7 +67,7 @@ use smallvec::SmallVec;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::marker::PhantomData;
 use timestamp::{ClockOffset, LockRound};
-use turns::Turns;
+use turns::WholeLockTurns;
 use voting::{PollReason, VoteState};
 
 /// The number of failed attempts after which a transaction is rejected. Wounds do not count.
@@ -144,7 +144,7 @@ pub struct Transactions<M> {
     committed: VecDeque<TxnId>,
     direct_voters_max: usize,
     group_commit: GroupCommit,
-    turns: Turns,
+    turns: WholeLockTurns,
     wait_ms: u64,
     timeout_clock: TimeoutClock,
     /// The clock of waits for a leader. Unlike `timeout_clock`, it keeps running while a node is
@@ -182,7 +182,7 @@ struct Txn {
     /// follow, because it could pop an element that nobody receives.
     is_cancelled: bool,
     /// Whether the transaction has requested a [turn](turns).
-    has_turn: bool,
+    has_requested_turn: bool,
     /// The size of the replies and values that this attempt has received.
     received: TxnCost,
     /// The start time, on the monotonic clock.
@@ -290,7 +290,7 @@ impl<M: StateMachine> Transactions<M> {
         Transactions {
             incarnation,
             group_commit,
-            turns: Turns::default(),
+            turns: WholeLockTurns::default(),
             evaluator,
             clock: 0,
             next: 1,
@@ -442,7 +442,7 @@ impl<M: StateMachine> Transactions<M> {
             leaderless_since: None,
             failures: 0,
             is_cancelled: false,
-            has_turn: false,
+            has_requested_turn: false,
             received: TxnCost::default(),
             begun: now.mono,
             deadline,

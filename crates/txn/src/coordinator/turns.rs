@@ -15,17 +15,17 @@ use std::collections::BTreeSet;
 /// get the right error, such as `BUSY`.
 const TURN_MAX_MS: u64 = 1_000;
 
-/// The turns of one Coordinator. Those of finished transactions stay until the next turn is passed on.
+/// The turns of one Coordinator. The turn of a finished transaction stays here until a begun turn ends.
 #[derive(Debug, Default)]
-pub(super) struct Turns {
+pub(super) struct WholeLockTurns {
     /// The turns that have begun, each with its latest end on the monotonic clock.
-    begun: Vec<(Turn, u64)>,
+    begun: Vec<(WholeLockTurn, u64)>,
     /// The other turns, in the order of their arrival. None overtakes an earlier one that shares a partition.
-    queued: Vec<Turn>,
+    queued: Vec<WholeLockTurn>,
 }
 
 #[derive(Debug)]
-struct Turn {
+struct WholeLockTurn {
     sequence: u64,
     partitions: BTreeSet<PartitionId>,
 }
@@ -47,15 +47,15 @@ impl<M: StateMachine> Transactions<M> {
         let parts = txn.request.parts.iter().filter(|(_, part)| writes_whole::<M>(part));
         let mut partitions = parts.map(|(id, _)| *id).peekable();
         if partitions.peek().is_none()
-            || txn.has_turn && !matches!(txn.phase, Phase::Pausing { .. })
+            || txn.has_requested_turn && !matches!(txn.phase, Phase::Pausing { .. })
         {
             return true;
         }
-        let turn = Turn { sequence, partitions: partitions.collect() };
+        let turn = WholeLockTurn { sequence, partitions: partitions.collect() };
         let must_wait = (self.current_turns(now).chain(&self.turns.queued))
             .any(|other| !other.partitions.is_disjoint(&turn.partitions));
         let txn = self.active.txn_mut(sequence);
-        txn.has_turn = true;
+        txn.has_requested_turn = true;
         if must_wait {
             txn.phase = Phase::Queued;
             self.turns.queued.push(turn);
@@ -70,7 +70,7 @@ impl<M: StateMachine> Transactions<M> {
         if self.current_turns(now).count() == self.turns.begun.len() {
             return;
         }
-        let Turns { mut begun, queued } = std::mem::take(&mut self.turns);
+        let WholeLockTurns { mut begun, queued } = std::mem::take(&mut self.turns);
         begun.retain(|(turn, end)| now.mono < *end && self.is_running(turn));
         let mut taken =
             BTreeSet::from_iter(begun.iter().flat_map(|(turn, _)| &turn.partitions).copied());
@@ -94,13 +94,13 @@ impl<M: StateMachine> Transactions<M> {
         }
     }
 
-    fn current_turns(&self, now: Now) -> impl Iterator<Item = &Turn> {
+    fn current_turns(&self, now: Now) -> impl Iterator<Item = &WholeLockTurn> {
         let begun = self.turns.begun.iter().filter(move |(_, end)| now.mono < *end);
         begun.map(|(turn, _)| turn).filter(|turn| self.is_running(turn))
     }
 
     /// Returns whether the turn's transaction holds or awaits locks.
-    fn is_running(&self, turn: &Turn) -> bool {
+    fn is_running(&self, turn: &WholeLockTurn) -> bool {
         let txn = self.active.get(turn.sequence);
         txn.is_some_and(|txn| !matches!(txn.phase, Phase::Pausing { .. } | Phase::Queued))
     }
