@@ -184,12 +184,12 @@ impl NodeMemory {
     /// Returns whether a pass must not copy shared blocks, whose other owners keep the old ones.
     ///
     /// A fragmented node may be above the high watermark until it has moved the blocks that keys share after a `COPY`.
-    /// The tables' size includes those copies, so they may continue up to 95% of the memory.
+    /// Both keys are already charged for such a block, so the pass may copy it up to 95% of the memory.
     fn is_too_full_for_copies(&self) -> bool {
         let (heap, nodes) = (meter::heap(), self.process.0 / self.node.0.max(1));
         let is_charged = heap <= self.total() * nodes + self.process.part(16);
         let beyond_watermark = if is_charged { self.process.part(10) } else { 0 };
-        // The other owners need room for their work, whatever the overhead is.
+        // A transaction or a standby that holds a clone needs the last third of the memory for its work.
         heap > self.process.0 / 3 * 2 || meter::free().saturating_add_unsigned(beyond_watermark) < 0
     }
 
